@@ -40,6 +40,9 @@ enum Verb {
     #[command(hide = true)]
     Remount(verbs::remount::RemountArgs),
     #[cfg(feature = "mount")]
+    #[command(hide = true)]
+    Replace(verbs::replace::ReplaceArgs),
+    #[cfg(feature = "mount")]
     Virtio(verbs::virtio::VirtioArgs),
     #[cfg(feature = "mount")]
     #[command(hide = true)]
@@ -94,6 +97,8 @@ pub fn run(cli: &Cli) -> anyhow::Result<ExitCode> {
         Verb::Umount(args) => verbs::umount::run(args),
         #[cfg(feature = "mount")]
         Verb::Remount(args) => verbs::remount::run(args),
+        #[cfg(feature = "mount")]
+        Verb::Replace(args) => verbs::replace::run(args, cli.json),
         #[cfg(feature = "mount")]
         Verb::Virtio(args) => verbs::virtio::run(args, cli.json),
         #[cfg(feature = "mount")]

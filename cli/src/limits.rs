@@ -48,3 +48,16 @@ pub const MOUNT_QUERY_MEMORY_BYTES_MAX: u64 = 2 << 30;
 pub const MOUNT_STATUSES_MAX: usize = 4;
 /// How long a verb waits at a mount's socket. A report takes up to 12 s, and may follow others.
 pub const MOUNT_ANSWER_TIME_MAX: Duration = Duration::from_secs(60);
+/// A keeper gives up a mount that has had no stable worker for this long, so that callers get their
+/// error within a minute.
+pub const WORKER_OUTAGE_MAX: Duration = Duration::from_secs(45);
+/// A worker that has served for this long is stable: the waiting calls have had their answers.
+pub const WORKER_STABLE_TIME: Duration = Duration::from_secs(2);
+/// The pause after a worker that could not start, so that its failure is no busy loop.
+pub const WORKER_RETRY_PAUSE: Duration = Duration::from_millis(250);
+/// How long a stopped keeper waits for a worker that is starting or dying.
+pub const WORKER_STOP_TIME_MAX: Duration = Duration::from_secs(3);
+/// The time for the checks of a new worker and for the hand-over, which take 30 s each at most.
+pub const REPLACE_TIME_MAX: Duration = Duration::from_secs(90);
+/// How long one side of a keeper's socket waits for a message that the other sends at once.
+pub const KEEPER_ANSWER_TIME_MAX: Duration = Duration::from_secs(3);

@@ -116,6 +116,13 @@ pub fn started(role: String) {
     STARTED.set(()).ok();
 }
 
+/// Writes a line even if it repeats an earlier one.
+pub fn always(write: impl FnOnce()) {
+    write_summaries(Duration::ZERO);
+    *REPEATS.lock() = RepeatedLines::new();
+    write();
+}
+
 /// Writes the summaries that are due, and bounds the size of the log file.
 pub fn maintain() {
     write_summaries(repeats::INTERVAL);

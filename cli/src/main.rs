@@ -12,6 +12,7 @@ mod certificates;
 mod cluster;
 mod command_line;
 mod data_directory;
+mod keeper_link;
 mod limits;
 mod log;
 mod monitor;
@@ -41,7 +42,9 @@ fn main() -> ExitCode {
     let outcome = log::start().and_then(|()| command_line::run(&cli));
     log::stopped(outcome.is_ok(), signals::received());
     outcome.unwrap_or_else(|error| {
-        output::errors::report(&error);
+        if !keeper_link::report_failed_start(|| output::errors::one_line(&error)) {
+            output::errors::report(&error);
+        }
         if error.is::<cluster::UsageError>() { ExitCode::from(usage::EXIT_CODE) } else { ExitCode::FAILURE }
     })
 }

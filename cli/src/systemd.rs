@@ -8,6 +8,7 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
+use crate::keeper_link::{self, KEEPER, WorkerReport};
 use crate::limits::{MOUNT_ATTEMPT_TIME_MAX, NOTIFY_TIME_MAX};
 use crate::output::escape;
 
@@ -25,7 +26,11 @@ pub fn waiting(reason: &str) {
     notify(&format!("STATUS=waiting: {}\nEXTEND_TIMEOUT_USEC={extension}\n", escape::message(reason)));
 }
 
-fn notify(state: &str) {
+/// Sends lines of sd_notify(3). A worker sends them through its keeper.
+pub fn notify(state: &str) {
+    if KEEPER.get().is_some() {
+        return keeper_link::report(&WorkerReport::ServiceState(state.into()), &[]);
+    }
     if let Some(name) = std::env::var_os(SOCKET_VARIABLE).filter(|name| !name.is_empty())
         && let Err(error) = send(&name, state)
     {

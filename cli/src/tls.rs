@@ -21,6 +21,11 @@ impl TlsFlag {
         TlsFlag { tls: folder }
     }
 
+    /// The directory as the user wrote it.
+    pub fn given(&self) -> Option<&Path> {
+        self.tls.as_deref()
+    }
+
     pub fn is_given(&self) -> bool {
         self.tls.is_some()
     }

@@ -25,6 +25,8 @@ pub mod query;
 pub mod quota;
 #[cfg(feature = "mount")]
 pub mod remount;
+#[cfg(feature = "mount")]
+pub mod replace;
 pub mod report;
 pub mod rm;
 pub mod s3;

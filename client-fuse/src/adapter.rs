@@ -1,14 +1,15 @@
 //! Implements fuser's trait: converts the arguments, calls `pando-vfs`, and sends the reply.
 //!
 //! Not here: any decision.
-//! Invariant: fuser's threads never wait. A request that must wait moves to the tokio runtime.
+//! Invariant: fuser's threads wait only during a hand-over. A request that must wait moves to the
+//! tokio runtime.
 
 use std::ffi::OsStr;
 use std::future::Future;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Instant, SystemTime};
 
 use fuser::{
@@ -17,6 +18,7 @@ use fuser::{
     ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock,
     ReplyLseek, ReplyOpen, ReplyPoll, ReplyStatfs, ReplyWrite, ReplyXattr, Request, RequestId, TimeOrNow, WriteFlags,
 };
+use futures::FutureExt;
 use pando_metrics::{CLIENT, Operation};
 use pando_types::FsError;
 use pando_types::file_lock::{Flavour, LAST_BYTE};
@@ -26,34 +28,52 @@ use pando_vfs::{
 use tokio::runtime::Handle;
 
 use crate::convert::{dot_attr, errno, file_attr, file_type, header, set_time};
-use crate::features::Negotiation;
+use crate::features::{KernelOffer, Negotiation};
+use crate::gate::{RequestGate, RunningRequest};
 use crate::host_memory::RecentOpeners;
 use crate::passthrough::BackingFiles;
 use crate::reply;
 
-/// Connects a FUSE session to a [`Vfs`].
+/// Connects a FUSE session to a [`Vfs`]. Clones share all state.
+#[derive(Clone)]
 pub(crate) struct Adapter {
-    fs: Arc<Vfs>,
-    backings: Arc<BackingFiles>,
-    openers: Arc<RecentOpeners>,
-    negotiation: Negotiation,
+    pub(crate) fs: Arc<Vfs>,
+    pub(crate) backings: Arc<BackingFiles>,
+    pub(crate) openers: Arc<RecentOpeners>,
+    pub(crate) gate: Arc<RequestGate>,
+    pub(crate) negotiation: Negotiation,
+    pub(crate) offer: Arc<OnceLock<KernelOffer>>,
     runtime: Handle,
 }
 
 impl Adapter {
-    pub(crate) fn new(fs: Arc<Vfs>, openers: Arc<RecentOpeners>, negotiation: Negotiation, runtime: Handle) -> Adapter {
-        Adapter { fs, backings: Arc::default(), openers, negotiation, runtime }
+    pub(crate) fn new(fs: Arc<Vfs>, negotiation: Negotiation, runtime: Handle) -> Adapter {
+        let state = fs.client().mount_state();
+        let backings = Arc::new(BackingFiles::new(state.clone()));
+        let gate = RequestGate::new(state.clone());
+        Adapter { fs, backings, openers: Arc::default(), gate, negotiation, offer: Arc::default(), runtime }
     }
 
     fn request(&self, req: &Request) -> KernelRequest {
         self.fs.request(header(req))
     }
 
+    fn run(&self, req: &Request, kind: &'static str, work: impl Future<Output = ()> + Send + 'static) {
+        self.start(req, kind, self.gate.enter(req.request_id().0, false), work);
+    }
+
     /// Polls `work` once on this thread, where most requests finish or at least send their call.
     /// The runtime continues a request that must wait.
-    fn run(&self, req: &Request, kind: &'static str, work: impl Future<Output = ()> + Send + 'static) {
+    fn start(
+        &self,
+        req: &Request,
+        kind: &'static str,
+        running: Option<RunningRequest>,
+        work: impl Future<Output = ()> + Send + 'static,
+    ) {
         let work = Operation::begin(&CLIENT.operations, kind, ("thread", req.pid().into())).run(work);
-        pando_tasks::spawn_when_woken(&self.runtime, Box::pin(work));
+        pando_tasks::spawn_when_woken(&self.runtime, Box::pin(work.map(|()| drop(running))));
+        self.gate.leave();
     }
 
     /// Runs a request whose wait a signal can end.
@@ -66,13 +86,17 @@ impl Adapter {
         answer: impl FnOnce(Result<T, FsError>) + Send + 'static,
     ) {
         let (fs, header, work) = (self.fs.clone(), header(req), Box::pin(work));
-        self.run(req, kind, async move { fs.serve(header, effect, work, answer).await });
+        let can_run_again = matches!(effect, RequestEffect::Query | RequestEffect::PageRead | RequestEffect::Lock(_));
+        let running = self.gate.enter(header.id, can_run_again);
+        self.start(req, kind, running, async move { fs.serve(header, effect, work, answer).await });
     }
 }
 
 impl Filesystem for Adapter {
     fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> io::Result<()> {
         self.fs.set_features(self.negotiation.negotiate(config));
+        self.gate.set_kernel_resends(self.fs.features().resend);
+        self.offer.get_or_init(|| KernelOffer::of(config));
         Ok(())
     }
 
@@ -188,6 +212,7 @@ impl Filesystem for Adapter {
         let (request, inode) = (self.request(req).lacking_fsetid(kill_suid_gid), self.fs.inode(ino.0));
         let (fs, backings) = (self.fs.clone(), self.backings.clone());
         self.openers.note(header(req).thread);
+        backings.release_unanswered(&fs, header(req).id);
         let work = async move { request.open(inode, flags.0).await };
         self.serve(req, "open", RequestEffect::open(inode, flags.0), work, move |result| match result {
             Ok(opened) => backings.answer(reply, inode, opened, fs.local_copies()),
@@ -222,23 +247,26 @@ impl Filesystem for Adapter {
     #[rustfmt::skip]
     fn write(
         &self, req: &Request, ino: INodeNo, fh: FileHandle, offset: u64, data: &[u8], write_flags: WriteFlags,
-        _flags: OpenFlags, _lock_owner: Option<LockOwner>, reply: ReplyWrite,
+        flags: OpenFlags, _lock_owner: Option<LockOwner>, reply: ReplyWrite,
     ) {
         let kill_privileges = write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
         let from_page = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
-        let (request, inode) = (self.request(req), self.fs.inode(ino.0));
+        let (request, inode) = (self.request(req).with_file_flags(flags.0), self.fs.inode(ino.0));
         let to = WriteArgs { inode, handle: fh.0, offset, kill_privileges, from_page };
         // A block that this write fills is stored by a task of the runtime.
         let _runtime = self.runtime.enter();
         let began = Instant::now();
+        let running = self.gate.enter(req.request_id().0, false);
         match request.try_write(to, data) {
             Some(result) => {
                 reply::written(reply, result);
                 CLIENT.operations.add("write", began.elapsed());
+                drop(running);
+                self.gate.leave();
             }
             None => {
                 let data = data.to_vec();
-                self.run(req, "write", async move { reply::written(reply, request.write(to, &data).await) });
+                self.start(req, "write", running, async move { reply::written(reply, request.write(to, &data).await) });
             }
         }
     }

@@ -63,10 +63,20 @@ pub enum MountError {
         source: io::Error,
     },
     /// `PANDO_FUSE_WITHOUT` names an unknown feature.
-    #[error("PANDO_FUSE_WITHOUT names `{name}`; choose from passthrough, direct-io-mmap, expire-only and prune")]
+    #[error(
+        "PANDO_FUSE_WITHOUT names `{name}`; choose from passthrough, direct-io-mmap, expire-only, prune and resend"
+    )]
     UnknownFeature {
         /// The unknown name.
         name: String,
+    },
+    /// A new process cannot continue the mount.
+    #[error("cannot take over the mount at {path}: {reason}")]
+    TakeOver {
+        /// The mount point.
+        path: PathBuf,
+        /// The step that failed.
+        reason: String,
     },
     /// The mount table cannot be read.
     #[error("cannot read the list of mounts")]

@@ -8,8 +8,10 @@ use std::path::Path;
 use fuser::{InitFlags, KernelConfig, Version};
 use nix::sys::statfs::{ECRYPTFS_SUPER_MAGIC, OVERLAYFS_SUPER_MAGIC, statfs};
 use pando_vfs::KernelFeatures;
+use serde::{Deserialize, Serialize};
 
 use crate::error::MountError;
+use crate::limits::DEFAULT_READ_AHEAD_KB;
 
 /// The largest possible request (`fs.fuse.max_pages_limit` is 256).
 const WRITE_BYTES_MAX: u32 = 1 << 20;
@@ -58,6 +60,7 @@ pub(crate) fn allowed_features(release: &str) -> Result<KernelFeatures, MountErr
             "direct-io-mmap" => features.direct_io_mmap = false,
             "expire-only" => features.expire_only = false,
             "prune" => features.prune = false,
+            "resend" => features.resend = false,
             "" => {}
             _ => return Err(MountError::UnknownFeature { name: name.into() }),
         }
@@ -75,8 +78,37 @@ pub(crate) fn drops_absent_names(release: &str) -> bool {
     !((6, 19)..(7, 2)).contains(&version)
 }
 
+/// What the kernel has offered in its `FUSE_INIT`.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct KernelOffer {
+    major: u32,
+    minor: u32,
+    flags: u64,
+}
+
+impl KernelOffer {
+    pub(crate) fn of(config: &KernelConfig) -> KernelOffer {
+        let Version(major, minor) = config.kernel_abi();
+        KernelOffer { major, minor, flags: config.capabilities().bits() }
+    }
+
+    /// A `FUSE_INIT` with this offer. Layout: fuse_in_header, fuse_init_in.
+    pub(crate) fn as_request(self) -> Vec<u8> {
+        const INIT: u32 = 26;
+        const HEADER_BYTES: usize = 40;
+        const REQUEST_BYTES: u32 = 104;
+        let flags = self.flags | InitFlags::FUSE_INIT_EXT.bits();
+        let mut request = [REQUEST_BYTES, INIT, 2].map(u32::to_ne_bytes).concat();
+        request.resize(HEADER_BYTES, 0);
+        let fields = [self.major, self.minor, DEFAULT_READ_AHEAD_KB << 10, flags as u32, (flags >> 32) as u32];
+        request.extend(fields.map(u32::to_ne_bytes).concat());
+        request.resize(REQUEST_BYTES as usize, 0);
+        request
+    }
+}
+
 /// The features that a mount requests from the kernel.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct Negotiation {
     pub(crate) wanted: KernelFeatures,
     /// Request ACL support, which also makes the kernel check permissions.
@@ -103,6 +135,7 @@ impl Negotiation {
                 && config.add_capabilities(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP).is_ok(),
             expire_only: wanted.expire_only && config.capabilities().contains(InitFlags::FUSE_HAS_EXPIRE_ONLY),
             prune: wanted.prune && config.kernel_abi() >= PRUNE_PROTOCOL,
+            resend: wanted.resend && config.capabilities().contains(InitFlags::FUSE_HAS_RESEND),
         }
     }
 }

@@ -74,7 +74,7 @@ impl GuestSession {
     /// Answers the FUSE messages of `descriptor`, from `FUSE_INIT` to `FUSE_DESTROY`. Each read of
     /// the descriptor must give one whole message. Blocks, so it needs a thread of its own.
     pub fn serve(self, descriptor: OwnedFd, runtime: Handle) -> io::Result<()> {
-        let adapter = Adapter::new(self.fs.clone(), Arc::default(), self.negotiation, runtime);
+        let adapter = Adapter::new(self.fs.clone(), self.negotiation, runtime);
         let mut config = Config::default();
         // A guest's kernel always checks permissions itself.
         config.mount_options = vec![MountOption::DefaultPermissions];

@@ -148,8 +148,8 @@ pub(crate) async fn follow_pressure(
         if let Some(read_ahead) = &mut read_ahead {
             read_ahead.set(&fs, level.read_ahead_kb());
         }
-        // Pruning blocks until requests in progress end.
-        let _ = tokio::task::spawn_blocking(move || fs.prune_idle_inodes(fs.client().inodes_max())).await;
+        fs.prune_idle_inodes(fs.client().inodes_max()).await;
+        drop(fs);
         // SAFETY: the C library locks its own state; memory in use is not touched.
         unsafe { libc::malloc_trim(0) };
         if let Ok(Err(_)) = tokio::time::timeout(TRIM_INTERVAL, pressure.changed()).await {

@@ -4,8 +4,9 @@
 //! Invariants: the mount answers when [`mount`] returns, and the path is free when
 //! [`Mounted::unmount`] returns.
 
+use std::fs::File;
 use std::io;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, AsRawFd};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,9 +23,11 @@ use crate::adapter::Adapter;
 use crate::calling_process::ProcInspector;
 use crate::error::MountError;
 use crate::features::{Negotiation, allowed_features, drops_absent_names, stack_depth};
-use crate::host_memory::{self, ReadAhead, RecentOpeners};
+use crate::host_memory::{self, ReadAhead};
 use crate::mount_options::{MountOptions, Restriction, fuser_config};
 use crate::notifier::DeviceNotifier;
+use crate::take_over::{InheritedMount, KernelConnection, PausedMount};
+use crate::waiting_threads::WaitingThreads;
 use crate::{fusermount, mount_point, mount_table, warnings};
 
 /// How long an unmount waits for the session to end.
@@ -35,9 +38,10 @@ type SessionEnd = watch::Receiver<Option<Result<(), String>>>;
 
 /// A live mount. Dropping it leaves it mounted, until its process ends.
 pub struct Mounted {
-    probe: MountProbe,
+    adapter: Adapter,
+    device: Arc<File>,
+    connection: KernelConnection,
     mountpoint: PathBuf,
-    device_number: Option<String>,
     ended: SessionEnd,
     warnings: Vec<String>,
 }
@@ -53,9 +57,10 @@ pub async fn mount(client: Client, mountpoint: &Path, options: MountOptions) -> 
         staged.push(resolve_directory(&client, root, path).await?);
     }
     let started = tokio::task::spawn_blocking(move || start(client, (root, staged), &path, &options, runtime)).await;
-    let (mounted, fs) = started.unwrap_or_else(|e| {
+    let mounted = started.unwrap_or_else(|e| {
         Err(MountError::Refused { path: mountpoint.to_path_buf(), source: io::Error::other(e.to_string()) })
     })?;
+    let fs = mounted.adapter.fs.clone();
     // Learn whether the root has an ACL, so that `df` works for all users during an outage.
     let request = fs.request(KernelRequestHeader::default());
     tokio::spawn(async move { request.getxattr(root, ACCESS_XATTR, 0).await });
@@ -71,6 +76,46 @@ pub async fn mount(client: Client, mountpoint: &Path, options: MountOptions) -> 
         }
     }
     Ok(mounted)
+}
+
+/// Continues the mount of a process that has ended. Sends no request to the mount itself.
+pub async fn take_over(
+    client: Client,
+    path: &Path,
+    options: MountOptions,
+    inherited: InheritedMount,
+) -> Result<Mounted, MountError> {
+    let failed = |error: io::Error| MountError::TakeOver { path: path.into(), reason: error.to_string() };
+    let KernelConnection { root, negotiation, .. } = inherited.connection;
+    let mut staged = Vec::new();
+    for directory in &options.staged {
+        match resolve_directory(&client, root, directory).await {
+            Ok(inode) => staged.push(inode),
+            Err(error) => tracing::error!(%error, "files below {directory} are not staged"),
+        }
+    }
+    let config = VfsConfig { passthrough: negotiation.wanted.passthrough, ..vfs_config(root, staged, &options) };
+    let fs = Vfs::new(client, config, Some(Arc::new(ProcInspector)));
+    if let Some(local_copies) = fs.local_copies()
+        && !wants_passthrough(fs.client(), &options)
+    {
+        local_copies.stop();
+    }
+    let adapter = Adapter::new(fs, negotiation, Handle::current());
+    let session = inherited.session(adapter.clone(), fuser_config(&options)).map_err(failed)?;
+    let device = connect_device(&adapter, &session, root).map_err(failed)?;
+    inherited.restore(&adapter).await.map_err(failed)?;
+    serve(adapter, session, device, inherited.connection, path, &options).map_err(failed)
+}
+
+impl KernelConnection {
+    /// Fails if a successor with these options would not find a directory that they name.
+    pub async fn check(&self, client: &Client, options: &MountOptions) -> Result<(), MountError> {
+        for directory in &options.staged {
+            resolve_directory(client, self.root, directory).await?;
+        }
+        Ok(())
+    }
 }
 
 /// Resolves the path of a directory, starting at `from`.
@@ -97,42 +142,76 @@ fn start(
     path: &Path,
     options: &MountOptions,
     runtime: Handle,
-) -> Result<(Mounted, Arc<Vfs>), MountError> {
+) -> Result<Mounted, MountError> {
     let path = mount_point::absolute(path)?;
     mount_point::prepare(&path)?;
     let refused = |source| MountError::Refused { path: path.clone(), source };
-    let is_read_only = options.restrictions.contains(&Restriction::ReadOnly);
-    let wants_passthrough = options.passthrough && options.caches && is_read_only && client.has_local_cache();
-    let passthrough = wants_passthrough && host_memory::is_host_root();
-    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-    let config = VfsConfig {
-        root,
-        caches: options.caches,
-        passthrough,
-        squash: options.squash,
-        staged,
-        drops_absent_names: drops_absent_names(&release),
-        page_bytes: host_memory::page_bytes(),
-    };
-    let fs = Vfs::new(client.clone(), config, Some(Arc::new(ProcInspector)));
-
-    let mut wanted = allowed_features(&release)?;
+    let passthrough = wants_passthrough(&client, options) && host_memory::is_host_root();
+    let mut wanted = allowed_features(&kernel_release())?;
     wanted.passthrough &= passthrough;
     let stack_depth = client.local_cache_folder().map_or(1, stack_depth);
     let negotiation = Negotiation { wanted, acls: !options.squashes_everybody(), stack_depth };
-    let openers = Arc::new(RecentOpeners::default());
-    let adapter = Adapter::new(fs.clone(), openers.clone(), negotiation, runtime.clone());
-    let session = open_session(adapter, &path, fuser_config(options)).map_err(refused)?;
-    let device = session.as_fd().try_clone_to_owned().map_err(refused)?.into();
-    fs.set_notifier(Arc::new(DeviceNotifier { notifier: session.notifier(), device, root }));
-    let device_number = mount_table::fuse_device(&path);
-    let ended = spawn_session(session, path.clone(), device_number.clone()).map_err(refused)?;
 
-    let mut warnings = warnings::of_features(fs.features(), options, wants_passthrough);
-    let read_ahead = ReadAhead::raise(&fs, device_number.as_deref()).map_err(|warning| warnings.push(warning)).ok();
+    let config = VfsConfig { passthrough, ..vfs_config(root, staged, options) };
+    let adapter = Adapter::new(Vfs::new(client, config, Some(Arc::new(ProcInspector))), negotiation, runtime);
+    let session = open_session(adapter.clone(), &path, fuser_config(options)).map_err(refused)?;
+    let device = connect_device(&adapter, &session, root).map_err(refused)?;
+    let offer = *adapter.offer.get().expect("a session begins with FUSE_INIT");
+    let connection = KernelConnection { root, offer, negotiation, device_number: mount_table::fuse_device(&path) };
+    serve(adapter, session, device, connection, &path, options).map_err(refused)
+}
+
+fn kernel_release() -> String {
+    std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default()
+}
+
+fn wants_passthrough(client: &Client, options: &MountOptions) -> bool {
+    let is_read_only = options.restrictions.contains(&Restriction::ReadOnly);
+    options.passthrough && options.caches && is_read_only && client.has_local_cache()
+}
+
+fn vfs_config(root: InodeId, staged: Vec<InodeId>, options: &MountOptions) -> VfsConfig {
+    VfsConfig {
+        root,
+        caches: options.caches,
+        passthrough: false,
+        squash: options.squash,
+        staged,
+        drops_absent_names: drops_absent_names(&kernel_release()),
+        page_bytes: host_memory::page_bytes(),
+    }
+}
+
+/// Lets the file system send notifications and register backing files. Returns the device.
+fn connect_device(adapter: &Adapter, session: &Session<Adapter>, root: InodeId) -> io::Result<Arc<File>> {
+    let device = File::from(session.as_fd().try_clone_to_owned()?);
+    let shared = Arc::new(device.try_clone()?);
+    let mut waiting_threads = None;
+    if adapter.fs.client().mount_state().is_enabled() {
+        waiting_threads = Some(WaitingThreads::start([session.as_fd().as_raw_fd(), device.as_raw_fd()])?);
+    }
+    adapter.fs.set_notifier(Arc::new(DeviceNotifier { notifier: session.notifier(), device, root, waiting_threads }));
+    adapter.backings.device.get_or_init(|| shared.clone());
+    Ok(shared)
+}
+
+fn serve(
+    adapter: Adapter,
+    session: Session<Adapter>,
+    device: Arc<File>,
+    connection: KernelConnection,
+    path: &Path,
+    options: &MountOptions,
+) -> io::Result<Mounted> {
+    let fs = &adapter.fs;
+    let ended = spawn_session(session, path.to_owned(), connection.device_number.clone())?;
+    let mut warnings = warnings::of_features(fs.features(), options, wants_passthrough(fs.client(), options));
+    let read_ahead = ReadAhead::raise(fs, connection.device_number.as_deref());
+    let read_ahead = read_ahead.map_err(|warning| warnings.push(warning)).ok();
     warnings.extend(warnings::of_limits());
-    runtime.spawn(host_memory::follow_pressure(Arc::downgrade(&fs), client.pressure(), openers, read_ahead));
-    Ok((Mounted { probe: fs.probe(), mountpoint: path, device_number, ended, warnings }, fs))
+    let pressure = fs.client().pressure();
+    tokio::spawn(host_memory::follow_pressure(Arc::downgrade(fs), pressure, adapter.openers.clone(), read_ahead));
+    Ok(Mounted { adapter, device, connection, mountpoint: path.to_owned(), ended, warnings })
 }
 
 /// Runs the session on a thread whose name identifies the mount.
@@ -167,7 +246,21 @@ fn open_session(adapter: Adapter, path: &Path, config: Config) -> io::Result<Ses
 impl Mounted {
     /// A probe for the mount's metrics and readiness.
     pub fn probe(&self) -> MountProbe {
-        self.probe.clone()
+        self.adapter.fs.probe()
+    }
+
+    /// The FUSE device. The mount stays connected while any process has it open.
+    pub fn device(&self) -> &File {
+        &self.device
+    }
+
+    pub fn connection(&self) -> &KernelConnection {
+        &self.connection
+    }
+
+    /// Prepares the end of this process for a successor. The error says what is in the way.
+    pub async fn pause(&self) -> Result<PausedMount, String> {
+        crate::take_over::pause(&self.adapter, &self.mountpoint).await
     }
 
     /// The absolute path of the mount point.
@@ -194,7 +287,7 @@ impl Mounted {
     pub async fn unmount(&self) -> Result<(), MountError> {
         let path = self.mountpoint.clone();
         // If this mount remains only in other mount namespaces, the path may have a new mount.
-        if mount_table::fuse_device(&path) != self.device_number {
+        if mount_table::fuse_device(&path) != self.connection.device_number {
             return Ok(());
         }
         if self.ended.borrow().is_none() {

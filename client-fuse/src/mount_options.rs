@@ -5,7 +5,7 @@ use pando_vfs::Squash;
 
 /// Two threads double the request rate of one caller. More are slower on two cores, and each holds
 /// a buffer of 16 MiB.
-const LOOP_THREADS: usize = 2;
+pub(crate) const LOOP_THREADS: usize = 2;
 
 /// The options of a mount.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -87,6 +87,7 @@ pub(crate) fn fuser_config(options: &MountOptions) -> Config {
     config.mount_options.extend(choices.into_iter().filter(|(wanted, _)| *wanted).map(|(_, option)| option));
     config.acl = if options.allow_other { SessionACL::All } else { SessionACL::Owner };
     config.n_threads = Some(LOOP_THREADS);
-    config.clone_fd = true;
+    // The kernel aborts the requests of a cloned descriptor when its process dies.
+    config.clone_fd = false;
     config
 }

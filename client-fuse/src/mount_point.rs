@@ -44,9 +44,9 @@ pub fn absolute(path: &Path) -> Result<PathBuf, MountError> {
 }
 
 /// Whether the process that served a FUSE mount has ended. Uses `statvfs`, because the kernel may
-/// answer `stat` from its cache.
+/// answer `stat` from its cache. A process that is just dying gives ECONNABORTED.
 pub fn is_dead(path: &Path) -> bool {
-    statvfs(path).is_err_and(|error| error == Errno::ENOTCONN)
+    statvfs(path).is_err_and(|error| matches!(error, Errno::ENOTCONN | Errno::ECONNABORTED))
 }
 
 /// Detaches the dead Pando mounts at an [`absolute`] path. Returns how many there were.

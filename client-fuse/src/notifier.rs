@@ -3,13 +3,17 @@
 //! Not here: when they are sent (`lib/vfs/src/kernel_cache.rs`). A failure is only logged.
 
 use std::fs::File;
-use std::io::Write;
+use std::io::{self, Write};
 
 use fuser::{INodeNo, Notifier};
 use pando_types::InodeId;
 use pando_vfs::{KERNEL_ROOT, KernelNotifier};
 
-/// `FUSE_NOTIFY_INVAL_ENTRY` (linux/fuse.h).
+use crate::waiting_threads::WaitingThreads;
+
+/// `FUSE_NOTIFY_INVAL_INODE` (linux/fuse.h).
+const INVAL_INODE: i32 = 2;
+/// `FUSE_NOTIFY_INVAL_ENTRY`.
 const INVAL_ENTRY: i32 = 3;
 /// `FUSE_NOTIFY_PRUNE`, from Linux 6.18 on.
 const PRUNE: i32 = 9;
@@ -23,6 +27,21 @@ pub(crate) struct DeviceNotifier {
     pub(crate) device: File,
     /// The directory that is mounted.
     pub(crate) root: InodeId,
+    /// Set if another process may take the mount over.
+    pub(crate) waiting_threads: Option<WaitingThreads>,
+}
+
+/// Writes a reply, or with the request number 0 a notification. Layout: fuse_out_header, `parts`.
+pub(crate) fn write_message(mut device: &File, code: i32, request: u64, parts: &[&[u8]]) -> io::Result<()> {
+    let length = 16 + parts.iter().map(|part| part.len()).sum::<usize>();
+    let header: [&[u8]; 3] = [&(length as u32).to_ne_bytes(), &code.to_ne_bytes(), &request.to_ne_bytes()];
+    device.write(&[header.concat(), parts.concat()].concat()).map(drop)
+}
+
+/// Drops the attributes of an inode without a session. Layout: fuse_notify_inval_inode_out.
+pub(crate) fn drop_attributes(device: &File, number: u64) {
+    // This fails if the kernel has forgotten the inode.
+    let _ = write_message(device, INVAL_INODE, 0, &[&number.to_ne_bytes(), &(-1i64).to_ne_bytes(), &[0; 8]]);
 }
 
 impl DeviceNotifier {
@@ -36,12 +55,8 @@ impl DeviceNotifier {
         self.notify(INVAL_ENTRY, &[&number, &(name.len() as u32).to_ne_bytes(), &flags.to_ne_bytes(), name, &[0]]);
     }
 
-    /// Layout: fuse_out_header, then `parts`.
     fn notify(&self, code: i32, parts: &[&[u8]]) {
-        let length = 16 + parts.iter().map(|part| part.len()).sum::<usize>();
-        let header: [&[u8]; 3] = [&(length as u32).to_ne_bytes(), &code.to_ne_bytes(), &0u64.to_ne_bytes()];
-        let message = [header.concat(), parts.concat()].concat();
-        match (&self.device).write(&message) {
+        match write_message(&self.device, code, 0, parts) {
             Err(error) if error.raw_os_error() != Some(libc::ENOENT) => {
                 tracing::debug!(code, %error, "the kernel refused a notification");
             }
@@ -89,5 +104,12 @@ impl KernelNotifier for DeviceNotifier {
     fn prune(&self, inodes: &[InodeId]) {
         let numbers: Vec<u8> = inodes.iter().flat_map(|inode| self.number(*inode).to_ne_bytes()).collect();
         self.notify(PRUNE, &[&(inodes.len() as u32).to_ne_bytes(), &[0; 12], &numbers]);
+    }
+
+    fn spawn_waiting(&self, work: Box<dyn FnOnce() + Send>) {
+        match &self.waiting_threads {
+            Some(threads) => threads.spawn(work),
+            None => drop(tokio::task::spawn_blocking(work)),
+        }
     }
 }

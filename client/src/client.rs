@@ -15,12 +15,14 @@ mod projects;
 mod publishing;
 mod remove_tree;
 mod snapshots;
+mod take_over;
 
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use pando_metaclient::mount_state::MountState;
 use pando_metaclient::{Meta, Moment, Pool, RecallRegistration, Renamed};
 use pando_segments::{Environment, Store};
 use pando_types::caller::User;
@@ -42,7 +44,7 @@ use crate::memory::pressure::Level;
 use crate::namespace::Namespace;
 use crate::protection::ProtectionStep;
 use crate::recalls::{ClientRecalls, Keeper};
-pub use config::ClientConfig;
+pub use config::{CacheNeed, ClientConfig};
 use config::{buffers, open_cache};
 pub use projects::DirectorySpace;
 
@@ -103,9 +105,22 @@ impl Client {
         config: ClientConfig,
         tenant: Option<TenantName>,
     ) -> BoxFuture<'_, Result<Client, FsError>> {
+        Client::connect_with_state(meta_addr, config, tenant, MountState::default(), CacheNeed::Required)
+    }
+
+    /// Like [`Client::connect_as`], for a mount that outlives its process. If `state` is inherited,
+    /// [`Client::take_over`] must follow.
+    #[doc(hidden)]
+    pub fn connect_with_state(
+        meta_addr: &str,
+        config: ClientConfig,
+        tenant: Option<TenantName>,
+        state: MountState,
+        cache_need: CacheNeed,
+    ) -> BoxFuture<'_, Result<Client, FsError>> {
         Box::pin(async move {
             let pool = config.local.clone().map_or_else(Pool::new, Pool::with_local).with_tls(config.tls.clone());
-            let meta = Meta::connect_by(pool.with_tenant(tenant), meta_addr, config.retry).await?;
+            let meta = Meta::connect_with_state(pool.with_tenant(tenant), meta_addr, config.retry, state).await?;
             // A user who may not use the cluster is refused before any local folder is touched.
             meta.getattr(meta.root()).await?;
             if let Some(file) = &config.session_file {
@@ -113,7 +128,9 @@ impl Client {
             }
             let info = meta.mount_info().await?;
             let mut buffers = buffers(&config);
-            buffers.local = config.local_cache.as_ref().map(|local| open_cache(local, &info)).transpose()?;
+            if let Some(local) = &config.local_cache {
+                buffers.local = open_cache(local, &info, cache_need)?;
+            }
             if let Some(staging) = &config.staging {
                 buffers.staging = Some(StagingDisk::open(staging, &info.cluster).await?);
             }
@@ -131,6 +148,7 @@ impl Client {
 
     fn build(meta: Meta, store: Store, config: &ClientConfig, buffers: Buffers) -> Client {
         let namespace = Namespace::new(meta.clone(), config.sync_names);
+        let buffers = Buffers { state: meta.mount_state().clone(), ..buffers };
         let files = Files::start(Arc::new(namespace.clone()), store.clone(), buffers, config.async_close);
         let locks = Locks::new(meta.clone(), namespace.clone(), files.clone());
         let recalls = ClientRecalls::new(namespace.clone(), files.clone(), locks.clone());

@@ -6,6 +6,7 @@
 //!   reads them.
 //! - `segments.rs` reaches the object store and the staging disk, and `metadata.rs` the servers.
 //! - `losses.rs` remembers the files whose bytes had to be dropped.
+//! - `take_over.rs` passes open files to a mount's next process.
 //! - `reclaim.rs` frees memory, `projects.rs` keeps to byte limits, and `transfers.rs` limits the
 //!   bytes on their way to and from the store.
 //!
@@ -29,6 +30,7 @@ mod read;
 mod reclaim;
 pub(crate) mod segments;
 mod state;
+pub(crate) mod take_over;
 mod transfers;
 mod write;
 

@@ -17,12 +17,14 @@ use std::time::Duration;
 use dashmap::DashMap;
 use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt};
+use pando_metaclient::mount_state::{MountState, Saved, StateKind, StateRecord};
 use pando_metaclient::{BootInstant, Meta};
 use pando_metrics::Wait;
 use pando_types::file_lock::{Lock, LockChange, LockReply, LockTable, Owner, WaitGraph};
 use pando_types::limits::LOCKS_PER_FILE_MAX;
 use pando_types::{Errno, ErrorKind, FsError, InodeId, SessionId, ShardId};
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, Semaphore};
 
 use crate::file::Files;
@@ -77,8 +79,9 @@ pub enum Locking {
 }
 
 /// A file that this client's programs lock.
-#[derive(Default)]
 struct LockedFile {
+    inode: InodeId,
+    mount_state: MountState,
     state: Mutex<FileLockState>,
     /// Held while a request about the file's locks is in progress.
     requesting: tokio::sync::Mutex<()>,
@@ -95,6 +98,21 @@ struct FileLockState {
     /// Whether this client is the file's home and grants its locks locally.
     home: bool,
     used: Option<BootInstant>,
+    /// The content of `record`.
+    saved: Option<SavedLocks>,
+    record: StateRecord,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+struct SavedLocks {
+    inode: InodeId,
+    session: Option<SessionId>,
+    home: bool,
+    locks: Vec<Lock>,
+}
+
+impl Saved for SavedLocks {
+    const KIND: StateKind = StateKind::FileLocks;
 }
 
 impl FileLockState {
@@ -125,7 +143,26 @@ impl FileLockState {
 
 impl LockedFile {
     fn with<T>(&self, visit: impl FnOnce(&mut FileLockState) -> T) -> T {
-        visit(&mut self.state.lock())
+        let mut state = self.state.lock();
+        let result = visit(&mut state);
+        if self.mount_state.is_enabled() {
+            self.save(&mut state);
+        }
+        result
+    }
+
+    fn save(&self, state: &mut FileLockState) {
+        let FileLockState { session, home, .. } = *state;
+        let locks = state.table.locks();
+        if state
+            .saved
+            .as_ref()
+            .is_some_and(|saved| saved.session == session && saved.home == home && saved.locks == locks)
+        {
+            return;
+        }
+        let saved = state.saved.insert(SavedLocks { inode: self.inode, session, home, locks: locks.to_vec() });
+        self.mount_state.save(&mut state.record, || saved.clone());
     }
 
     /// Releases a range locally. Returns false if the shard must release it.
@@ -148,6 +185,24 @@ impl Locks {
         let (files, shards, waits) = (DashMap::new(), Mutex::default(), Mutex::default());
         let remote_waits = Semaphore::new(REMOTE_WAITS_MAX);
         Arc::new(Locks { meta, namespace, open_files, files, shards, waits, remote_waits })
+    }
+
+    /// Takes the locks of a predecessor, unless its session has ended.
+    pub(crate) fn inherit(self: &Arc<Self>) -> Result<(), FsError> {
+        for (SavedLocks { inode, session, home, locks }, record) in self.meta.mount_state().inherit()? {
+            if !self.meta.continues_session() || !home && locks.is_empty() {
+                continue;
+            }
+            let mut table = LockTable::default();
+            for lock in locks {
+                table.take(lock);
+            }
+            *self.file(inode).state.lock() = FileLockState { table, session, home, record, ..FileLockState::default() };
+            if home {
+                self.watch_shard(self.meta.shard(inode), None);
+            }
+        }
+        Ok(())
     }
 
     /// Takes a lock unless another one conflicts. ENOLCK.
@@ -332,7 +387,16 @@ impl Locks {
     }
 
     fn file(&self, inode: InodeId) -> Arc<LockedFile> {
-        self.files.entry(inode).or_default().clone()
+        let entry = self.files.entry(inode).or_insert_with(|| {
+            Arc::new(LockedFile {
+                inode,
+                mount_state: self.meta.mount_state().clone(),
+                state: Mutex::default(),
+                requesting: tokio::sync::Mutex::default(),
+                changed: Notify::new(),
+            })
+        });
+        entry.clone()
     }
 
     /// Removes a file that has no state left, unless another call is using it.

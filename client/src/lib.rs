@@ -31,11 +31,13 @@ pub mod user_client;
 pub mod user_view;
 
 pub use cache::local::{LocalCache, LocalCopy};
-pub use client::{Client, ClientConfig, DirectorySpace, Space, Usage};
+pub use client::{CacheNeed, Client, ClientConfig, DirectorySpace, Space, Usage};
 pub use file::BUFFER_BYTES_MIN;
 pub use file::handle::{HandleId, OpenMode, Opened, SeekTo};
 pub use file::segments::Unstored;
 pub use file::segments::staging::Staging;
+#[doc(hidden)]
+pub use file::take_over::{InheritedHandle, StoredFiles};
 pub use file_locks::{Locking, Locks};
 pub use memory::is_limited;
 pub use memory::jobs::Jobs;
@@ -48,6 +50,8 @@ pub use pando_metaclient::{
     CertificateHolder, CertificateInfo, Local, Pool, Role, Tls, TlsError, TlsFiles, expiry_warning,
 };
 pub use pando_metaclient::{Moment, RetryPolicy, SnapshotAncestor, meta, report};
+#[doc(hidden)]
+pub use pando_metaclient::{change_record, mount_state, time_scale};
 #[doc(hidden)]
 pub use pando_segments::{Environment, ForeignBuckets, ForeignStore, ListedObject, ObjectPage, SegmentError};
 pub use pando_types::ErrorKind;

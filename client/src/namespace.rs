@@ -21,6 +21,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use futures::future::BoxFuture;
+use pando_metaclient::change_record::ChangeRecord;
 use pando_metaclient::{BootInstant, Meta, Moment, Renamed, Unlinked};
 use pando_types::caller::User;
 use pando_types::command::{AttrChange, CloneRange, Commit, Create, LoggedObject, Rename, RenameMode, XattrMode};
@@ -82,6 +83,11 @@ impl Namespace {
     /// See [`Meta::until`].
     pub(crate) fn until(&self, is_given_up: Arc<dyn Fn() -> bool + Send + Sync>) -> Namespace {
         Namespace { meta: self.meta.until(is_given_up), shared: self.shared.clone() }
+    }
+
+    /// See [`Meta::recording`].
+    pub(crate) fn recording(&self, record: Arc<ChangeRecord>) -> Namespace {
+        Namespace { meta: self.meta.recording(record), shared: self.shared.clone() }
     }
 
     pub(crate) fn meta(&self) -> &Meta {
@@ -276,7 +282,7 @@ impl Namespace {
 
     async fn create_locally(&self, delegation: &Arc<HeldDelegation>, create: &Create) -> Result<Option<Attr>, FsError> {
         loop {
-            match delegation.create(create)? {
+            match delegation.create(create, |inode| self.meta.record_local_change(inode))? {
                 LocalOutcome::Done(attr) => {
                     self.delegations().record_created(attr.inode, delegation);
                     delegation.deliver_soon();

@@ -8,7 +8,7 @@ reload_units() {
 }
 
 # Nothing is started or restarted: a node may have to join a cluster rather than found one, and
-# restarting a mount breaks the programs that use it.
+# the operator chooses when a mount gets the new version.
 set_up() {
   getent group pando >/dev/null || groupadd --system pando
   getent passwd pando >/dev/null ||

@@ -6,6 +6,7 @@ import tempfile
 from pathlib import Path
 
 import harness
+from harness.sandbox import tool
 
 MEMORY_LIMIT_BYTES = 512 << 20
 # The host's memory controller may belong to version 1, so plain files stand in for the group's.
@@ -21,21 +22,45 @@ ENTRY_POINT = """
 mount --make-private /sys
 mount -t cgroup2 -o ro cgroup /sys/fs/cgroup
 mount --bind -o ro "$0" /sys/fs/cgroup
-mount --bind "$0/membership" /proc/1/cgroup
 exec "$@"
+"""
+JOIN_GROUP = """
+for worker in $(cat /proc/1/task/1/children); do
+  mount --bind "$0/membership" "/proc/$worker/cgroup"
+done
 """
 
 
+def children(pid: int) -> list[int]:
+    listed = Path(f"/proc/{pid}/task/{pid}/children")
+    return [int(child) for child in listed.read_text().split()] if listed.exists() else []
+
+
 class Sidecar(harness.Process):
-    def __init__(self, address: str, point: Path, *flags: str) -> None:
+    def __init__(self, cluster: harness.Cluster, point: Path, *flags: str) -> None:
         self._group = Path(tempfile.mkdtemp())
         for name, value in GROUP_FILES.items():
             self.set_group_file(name, value)
         command = ["unshare", "--pid", "--kill-child", "--mount-proc", "--propagation=unchanged"]
         command += ["sh", "-ec", ENTRY_POINT, str(self._group)]
-        command += [harness.program(), "mount", address, str(point), *flags]
+        command += [harness.program(), "mount", cluster.address, str(point), *flags]
         super().__init__(command, self._group.with_suffix(".log"))
-        self.start()
+        # The worker sizes its buffers when the server answers, and must be in the group by then.
+        cluster.servers[1].pause()
+        try:
+            self.launch()
+            harness.wait_until("the worker", self._has_worker)
+            enter = ["nsenter", "--mount", "--pid", "--target", *children(self.pid)]
+            tool(*enter, "sh", "-ec", JOIN_GROUP, self._group)
+        finally:
+            cluster.servers[1].resume()
+        self.wait_ready()
+
+    def _has_worker(self) -> bool:
+        self.check_alive()
+        program = harness.program()
+        keepers = [pid for pid in children(self.pid) if Path(f"/proc/{pid}/exe").samefile(program)]
+        return any(map(children, keepers))
 
     def set_group_file(self, name: str, value: object) -> None:
         (self._group / "new").write_text(f"{value}\n")
@@ -43,6 +68,5 @@ class Sidecar(harness.Process):
 
     def send(self, number: signal.Signals) -> None:
         """Signals the container's process 1, as a runtime does."""
-        children = Path(f"/proc/{self.pid}/task/{self.pid}/children")
-        for child in children.read_text().split() if children.exists() else []:
-            os.kill(int(child), number)
+        for child in children(self.pid):
+            os.kill(child, number)

@@ -27,11 +27,11 @@ def wait_until(goal: str, holds: Callable[[], object]) -> None:
 
 
 class MountInContainer(unittest.TestCase):
-    address: str
+    cluster: harness.Cluster
 
     @classmethod
     def setUpClass(cls) -> None:
-        cls.address = cls.enterClassContext(harness.cluster(nodes=1)).address
+        cls.cluster = cls.enterClassContext(harness.cluster(nodes=1))
 
     def setUp(self) -> None:
         self.point = Path(tempfile.mkdtemp())
@@ -42,7 +42,7 @@ class MountInContainer(unittest.TestCase):
         tool("sync", self.file)
 
     def mount(self, *flags: str) -> Sidecar:
-        sidecar = self.enterContext(Sidecar(self.address, self.point, *flags))
+        sidecar = self.enterContext(Sidecar(self.cluster, self.point, *flags))
         # Shown only if the test fails.
         self.addCleanup(lambda: print(sidecar.log.read_text()))
         return sidecar
@@ -72,7 +72,8 @@ class MountInContainer(unittest.TestCase):
         self.sidecar.kill()
         with self.assertRaises(OSError) as raised:
             os.statvfs(self.point)
-        self.assertEqual(raised.exception.errno, errno.ENOTCONN)
+        # The worker ends just after its keeper, which aborts a call that has reached it.
+        self.assertIn(raised.exception.errno, (errno.ENOTCONN, errno.ECONNABORTED))
         restarted = self.mount()
         self.assertTrue(self.file.read_bytes() == CONTENT)
         restarted.stop(TIMEOUT_SECONDS)

@@ -6,11 +6,12 @@ import re
 import signal
 import socket
 import subprocess
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Self
 
 from .program import environment
-from .waiting import WAIT_SECONDS, HarnessError, expect, retry
+from .waiting import WAIT_SECONDS, HarnessError, expect, retry, wait_until
 
 # What every release prints when it serves: a sentence, or with `--json` its first object.
 READY_LINE = re.compile(r"^(.*is ready at.*|\{.*\})\n", re.MULTILINE)
@@ -53,6 +54,11 @@ class Process:
     def pid(self) -> int:
         assert self._child, f"{self.log.stem} does not run"
         return self._child.pid
+
+    @property
+    def serving_pid(self) -> int:
+        """The process that does the work."""
+        return self.pid
 
     @property
     def ready(self) -> Any:
@@ -134,6 +140,43 @@ class Mount(Process):
     def __init__(self, command: list[str], log: Path, point: Path) -> None:
         super().__init__(command, log)
         self.point = point
+
+    def workers(self) -> list[int]:
+        """The children of the keeper, the oldest first. Releases before 0.3.0 have none."""
+        children = Path(f"/proc/{self.pid}/task/{self.pid}/children").read_text()
+        return [int(child) for child in children.split()]
+
+    @property
+    def serving_pid(self) -> int:
+        return [self.pid, *self.workers()][-1]
+
+    def pause(self) -> None:
+        threads = Path(f"/proc/{self.serving_pid}/task")
+
+        def is_stopped() -> bool:
+            with suppress(FileNotFoundError, ProcessLookupError):
+                return all(") T " in stat.read_text() for stat in threads.glob("*/stat"))
+            return False
+
+        os.kill(self.serving_pid, signal.SIGSTOP)
+        wait_until("the pause of the mount", is_stopped)
+
+    def resume(self) -> None:
+        os.kill(self.serving_pid, signal.SIGCONT)
+
+    def crash(self) -> None:
+        """Kills the worker, and waits until its successor serves."""
+        worker = self.serving_pid
+        os.kill(worker, signal.SIGKILL)
+        self.wait_for_successor(worker)
+
+    def wait_for_successor(self, worker: int) -> None:
+        def serves() -> bool:
+            self.check_alive()
+            started = rf"started: mount .* pid={self.serving_pid}$"
+            return worker not in self.workers() and bool(re.search(started, self.output(), re.M))
+
+        wait_until("the next worker", serves)
 
     def kill(self) -> None:
         super().kill()

@@ -69,6 +69,7 @@ SUITES: dict[str, PythonSuite] = {
         _files("package/test_*.py"), groups=("zig",), needs_module=True, needs_root=False
     ),
     "container": PythonSuite(_files("tests/container/test_*.py"), wrapper="container"),
+    "take-over": PythonSuite(_files("tests/take_over/test_*.py")),
     "virtio": PythonSuite(("tests/virtio/test_device.py",)),
     "import": PythonSuite(_files("tests/imports/test_*.py")),
     "gateway": PythonSuite(_files("tests/gateway/test_*.py"), groups=("boto3",), in_memory=True),

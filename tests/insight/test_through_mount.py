@@ -232,25 +232,25 @@ class ThroughMount(unittest.TestCase):
             # Nobody reads these rows, so the askers soon stop reading too.
             words = ("query", ENDLESS.format("zeroblob(9000)"), mount.point, "--csv")
             askers = [self.start(*words), self.start(*words)]
-            self.wait_for_workers(mount.pid, 2)
+            self.wait_for_workers(mount.serving_pid, 2)
             self.assertIn("2 queries of this user", self.refusal(*words))
             for _ in range(2):
                 self.start(*words, user=OTHER)
-            self.wait_for_workers(mount.pid, 4)
+            self.wait_for_workers(mount.serving_pid, 4)
             self.assertIn("runs 4 queries", self.refusal(*words, user=THIRD))
             self.assertEqual((mount.point / "home/open").read_bytes(), b"abc")
             self.assertEqual(self.ask("status", mount.point)["health"], "ok")
             for asker in askers:
                 asker.kill()
-            self.wait_for_workers(mount.pid, 2)
+            self.wait_for_workers(mount.serving_pid, 2)
 
             # This one writes nothing, so only the closed socket shows that its asker has gone.
             silent = self.start("query", ENDLESS.format("max(i)"), mount.point, user=THIRD)
-            self.wait_for_workers(mount.pid, 3)
+            self.wait_for_workers(mount.serving_pid, 3)
             silent.kill()
-            self.wait_for_workers(mount.pid, 2)
+            self.wait_for_workers(mount.serving_pid, 2)
 
             left = self.start("query", ENDLESS.format("max(i)"), mount.point)
-            self.wait_for_workers(mount.pid, 3)
+            self.wait_for_workers(mount.serving_pid, 3)
             mount.stop()
             self.assertIn("mount has ended the query", left.communicate(None, WAIT_SECONDS)[1])

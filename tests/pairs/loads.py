@@ -35,8 +35,8 @@ class Usage:
 
 def usage_by_thread(cluster: harness.Cluster) -> dict[str, Usage]:
     threads = {}
-    for process in cluster.processes():
-        for thread in Path(f"/proc/{process.pid}/task").iterdir():
+    for pid in {pid for one in cluster.processes() for pid in (one.pid, one.serving_pid)}:
+        for thread in Path(f"/proc/{pid}/task").iterdir():
             with suppress(FileNotFoundError, ProcessLookupError):
                 status = (thread / "status").read_text().split()
                 wake_ups = int(status[status.index("voluntary_ctxt_switches:") + 1])

@@ -7,6 +7,7 @@ import os
 import signal
 
 import fsspec
+import harness
 import pando
 import pytest
 
@@ -177,7 +178,8 @@ def test_failure_below_the_top_fails_the_listing(files, monkeypatch):
     assert outcome(files.find, "d") == outcome(files.glob, "d/**/c") == errno.EIO
 
 
-def test_dead_mount_is_an_error_and_not_an_empty_dataset(up, local):
+def test_dead_mount_is_an_error_and_not_an_empty_dataset(up, local, monkeypatch):
+    monkeypatch.setattr("pando._restarts.RESTART_SECONDS_MAX", 0.2)
     (local / "d").mkdir()
     (local / "d/f").touch()
     service = up.mount_service(below=f"/{local.name}")
@@ -185,6 +187,9 @@ def test_dead_mount_is_an_error_and_not_an_empty_dataset(up, local):
         files = fsspec.filesystem("pando", target=str(service.point), skip_instance_cache=True)
         service.send(signal.SIGKILL)
         service.wait()
+        harness.wait_until(
+            "the end of its worker", lambda: outcome(os.statvfs, service.point) == errno.ENOTCONN
+        )
         for call in (files.find, files.du, files.isdir, files.isfile, files.exists, files.lexists):
             assert outcome(call, "d") == errno.ENOTCONN, call
         assert outcome(files.glob, "d/*") == errno.ENOTCONN

@@ -5,7 +5,9 @@
 import errno
 import os
 import pickle
+import signal
 import subprocess
+import threading
 
 import fsspec
 import harness
@@ -74,6 +76,28 @@ def test_every_call_fails_until_the_mount_is_back(up, local):
         service.start()
         checkpoint(fs)
         assert (fs.read("f"), fs.checkpoints("run")) == (b"f", ["/run/step"])
+
+
+def test_connection_goes_on_after_a_crash_a_replacement_and_a_new_mount(up, local):
+    (local / "f").write_text("f")
+    with up.mount_service(below=f"/{local.name}") as service:
+        fs = pando.connect(service.point)
+        assert fs.read("f") == b"f"
+        os.kill(service.serving_pid, signal.SIGKILL)
+        assert fs.read("f") == b"f"
+        harness.wait_until(
+            "a replacement",
+            lambda: harness.attempt("mount", "--replace", service.point).returncode == 0,
+        )
+        assert (fs.read("f"), pando.connect(service.point).transport) == (b"f", "socket")
+        service.send(signal.SIGKILL)
+        service.wait()
+        restart = threading.Timer(1, service.start)
+        restart.start()
+        try:
+            assert fs.read("f") == b"f"
+        finally:
+            restart.join()
 
 
 def test_detached_mount_that_still_runs_does_not_answer(up, local):

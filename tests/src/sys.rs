@@ -203,6 +203,12 @@ pub fn signal(pid: u32, signal: libc::c_int) -> io::Result<()> {
     check(unsafe { libc::kill(pid, signal) })
 }
 
+/// The process that serves the mount of this keeper, or `pid` itself if it has no child.
+pub fn worker_of(pid: u32) -> u32 {
+    let children = std::fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).expect("the process runs");
+    children.split_whitespace().last().map_or(pid, |child| child.parse().expect("a process id"))
+}
+
 /// Sends a signal to the process group that `pid` leads.
 pub fn signal_group(pid: u32, signal: libc::c_int) -> io::Result<()> {
     // SAFETY: takes no pointers.

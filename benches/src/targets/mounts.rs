@@ -62,7 +62,7 @@ impl ServedMount {
     }
 
     pub fn client_pid(&self) -> Option<u32> {
-        self.client.as_ref().map(|client| client.0.id())
+        self.client.as_ref().map(|client| pando_tests::sys::worker_of(client.0.id()))
     }
 }
 

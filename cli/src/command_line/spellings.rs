@@ -22,12 +22,23 @@ pub fn declared(mut args: Vec<OsString>) -> Vec<OsString> {
         Some("du") if words != ["-h"] || !operands.is_empty() => {
             words.retain(|word| !DU_FLAGS.iter().any(|flag| word == flag));
         }
+        Some("mount") if operands.is_empty() && is_bare_replace(&words) => {
+            args[verb] = "replace".into();
+            words.retain(|word| word != "--replace");
+        }
         Some("mount" | "virtio") => move_meta_to_front(&mut words),
         _ => {}
     }
     args.append(&mut words);
     args.append(&mut operands);
     args
+}
+
+/// Whether the words are `--replace` and a directory, without servers or options.
+fn is_bare_replace(words: &[OsString]) -> bool {
+    let others: Vec<_> = words.iter().filter(|word| *word != "--replace" && *word != "--json").collect();
+    let [directory] = others[..] else { return false };
+    words.iter().any(|word| word == "--replace") && !directory.as_encoded_bytes().starts_with(b"-")
 }
 
 /// Turns `--meta META` into the first argument.
@@ -56,6 +67,7 @@ mod tests {
     fn other_spellings_become_the_declared_ones() {
         for (line, expected) in [
             ("pando --json insight report cold", "pando --json report cold"),
+            ("pando mount --replace /mnt --json", "pando replace /mnt --json"),
             ("pando du -sh a b", "pando du a b"),
             ("pando du -h a -s -- -s", "pando du a -- -s"),
             ("pando mount /mnt --daemon --meta h:1/d", "pando mount h:1/d /mnt --daemon"),

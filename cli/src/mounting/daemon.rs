@@ -10,6 +10,8 @@ use std::process::{Command, ExitCode, Stdio};
 
 use anyhow::Context;
 
+use crate::keeper_link::{self, WorkerReport};
+
 /// The environment variable that marks the child.
 const CHILD: &str = "PANDO_IN_BACKGROUND";
 
@@ -59,5 +61,6 @@ pub fn leave_terminal() -> anyhow::Result<()> {
 /// Redirects the child's output to the log. This closes the pipe and lets the parent return.
 pub fn detach(log: &Path) -> anyhow::Result<()> {
     crate::log::file::redirect(log)?;
+    keeper_link::report(&WorkerReport::Detached(log.into()), &[]);
     std::env::set_current_dir("/").context("cannot leave the working directory")
 }

@@ -1,6 +1,6 @@
 //! The flags of a mount, and their translation into the settings of the client and of FUSE.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use pando_client::{BUFFER_BYTES_MIN, ClientConfig, LocalCache, Staging};
@@ -76,6 +76,10 @@ pub struct MountFlags {
     /// Go to the background once the mount is ready
     #[arg(long, env = "PANDO_DAEMON")]
     pub daemon: bool,
+    /// Take over the running mount with this program and these options, while its files stay open.
+    /// `pando mount --replace DIR` keeps the options
+    #[arg(long, env = "PANDO_REPLACE")]
+    pub replace: bool,
 }
 
 /// The ids that Linux shows for unmapped users (`/proc/sys/kernel/overflowuid`).
@@ -112,6 +116,11 @@ impl MountFlags {
             async_close: self.async_close,
             ..ClientConfig::default()
         })
+    }
+
+    /// The local files and folders, as the user wrote them.
+    pub fn local_paths(&self) -> impl Iterator<Item = &Path> {
+        [&self.local_cache, &self.staging, &self.memory_log].into_iter().filter_map(Option::as_deref)
     }
 
     /// The options for mounting `directory` under the name `source`.

@@ -1,9 +1,11 @@
 //! The message with which `pando mount` and `pando up` announce a working mount.
 
 use std::path::PathBuf;
+use std::sync::atomic::Ordering;
 
 use serde_json::Value;
 
+use crate::keeper_link::IS_TAKING_OVER;
 use crate::output::{self, escape};
 
 /// The message that announces a working mount.
@@ -18,6 +20,10 @@ pub struct ReadyMessage {
 
 /// The command that starts this program: `pando` if `PATH` leads to it, else its full path.
 pub fn program() -> String {
+    // A successor announces nothing, and `PATH` may lead into the mount that nobody serves.
+    if IS_TAKING_OVER.load(Ordering::Relaxed) {
+        return "pando".into();
+    }
     let Ok(me) = std::env::current_exe() else { return "pando".into() };
     let found = std::env::var_os("PATH").and_then(|path| {
         let mut candidates = std::env::split_paths(&path).map(|directory| directory.join("pando"));

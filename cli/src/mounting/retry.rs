@@ -6,7 +6,8 @@
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
-use pando_client::{Client, ClientConfig, ErrorKind, TenantName};
+use pando_client::mount_state::MountState;
+use pando_client::{CacheNeed, Client, ClientConfig, ErrorKind, TenantName};
 use serde_json::json;
 
 use crate::limits::{
@@ -53,13 +54,16 @@ impl RetryFlags {
         address: &str,
         config: ClientConfig,
         tenant: Option<TenantName>,
+        state: &MountState,
         ready: &ReadyMessage,
     ) -> anyhow::Result<Client> {
         let start = Instant::now();
         let mut reported: Option<Instant> = None;
         loop {
             let attempt = Instant::now();
-            let error = match Client::connect_as(address, config.clone(), tenant.clone()).await {
+            let connecting =
+                Client::connect_with_state(address, config.clone(), tenant.clone(), state.clone(), CacheNeed::Required);
+            let error = match connecting.await {
                 Ok(client) => return Ok(client),
                 Err(error) => error,
             };
@@ -90,7 +94,7 @@ impl RetryFlags {
 }
 
 fn go_to_background(ready: &ReadyMessage) -> anyhow::Result<()> {
-    let pid = std::process::id();
+    let pid = crate::keeper_link::main_pid();
     let text = format!("pando is waiting in the background as process {pid}; its log is {}", ready.log.display());
     output::print(ready.as_json, &json!({ "ready": false, "waiting": true, "pid": pid }), &text)?;
     daemon::detach(&ready.log)

@@ -7,12 +7,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, anyhow, bail};
+use anyhow::{Context, anyhow, bail, ensure};
+use pando_client::mount_state::MountState;
 use pando_client::{AttrChange, Client, ClientConfig, FsError, InodeId, Local, TenantName, Tls};
-use pando_client_fuse::MountOptions;
+use pando_client_fuse::{MountOptions, Mounted};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
+use crate::keeper_link::{self, WorkerReport};
 use crate::monitor::Monitor;
 use crate::mounting::flags::MountFlags;
 use crate::mounting::questions::MountCredentials;
@@ -20,6 +22,7 @@ use crate::mounting::ready::ReadyMessage;
 use crate::mounting::reservation::MountReservation;
 use crate::mounting::retry::RetryFlags;
 use crate::mounting::target::MountTarget;
+use crate::mounting::worker::{self, FixedSettings, Inheritance, Succession};
 use crate::mounting::{daemon, processes, socket};
 use crate::signals::StopSignal;
 use crate::{log, output, systemd};
@@ -51,94 +54,181 @@ pub struct MountSource {
     pub session_file: Option<PathBuf>,
 }
 
-/// The settings of the kernel's mount and of its socket.
-struct MountStart {
-    options: MountOptions,
-    credentials: MountCredentials,
+/// How a worker comes by its mount.
+pub enum MountOrigin {
+    New(FixedSettings),
+    Inherited(Inheritance),
 }
 
-/// Connects, mounts, announces the mount, serves it, unmounts, and stores the remaining data.
-pub async fn serve(
-    flags: &MountFlags,
-    mount_source: MountSource,
-    point: &MountTarget,
-    ready: &ReadyMessage,
-    stop: &mut StopSignal,
-    monitor: &mut Monitor,
-) -> anyhow::Result<()> {
-    let MountSource { source, retry, address, directory, local, tls, tls_folder, tenant, session_file } = mount_source;
-    let credentials = MountCredentials { folder: tls_folder, tenant: tenant.clone() };
-    let is_remote = local.is_none();
-    crate::tls::announce_expiry(tls.clone());
-    let config = ClientConfig { local, tls, session_file, ..flags.client_config()? };
-    let mut made = point.create()?;
-    let reservation = (!retry.limit().is_zero()).then(|| MountReservation::new(point.path())).transpose()?;
-    let client = tokio::select! {
-        connected = retry.connect(&address, config, tenant, ready) => connected?,
-        // A server in this process answers immediately. The signal is handled after mounting.
-        () = stop.wait(), if is_remote => bail!("stopped before {} was mounted", point.path().display()),
-    };
-    if flags.async_names {
-        client.enable_async_names();
+impl MountOrigin {
+    /// A successor waits here until its predecessor has ended.
+    pub fn of(succession: Option<Succession>, settings: FixedSettings) -> anyhow::Result<MountOrigin> {
+        match succession {
+            Some(succession) => succession.inherit().map(MountOrigin::Inherited),
+            None => Ok(MountOrigin::New(settings)),
+        }
     }
-    if !is_remote && let Err(error) = own_empty_root(&client).await {
-        tracing::warn!(%error, "cannot change the owner of the root directory");
-    }
-    let on_mounted = || {
-        drop(reservation);
-        announce(flags, ready).map(|()| made.keep())
-    };
-    let options = flags.mount_options(source, directory);
-    let start = MountStart { options, credentials };
-    let served = serve_client(flags, client.clone(), start, point, on_mounted, stop, monitor).await;
-    let stored = client.close().await;
-    served?;
-    stored.map_err(|e| {
-        anyhow!("some data could not be stored ({}); those files keep their last stored content", e.detail)
-    })
 }
 
-async fn serve_client(
-    flags: &MountFlags,
-    client: Client,
-    MountStart { options, credentials }: MountStart,
-    point: &MountTarget,
-    on_mounted: impl FnOnce() -> anyhow::Result<()>,
-    stop: &mut StopSignal,
-    monitor: &mut Monitor,
-) -> anyhow::Result<()> {
-    // Fill the statfs cache, which answers during an outage. Do not wait: a shard may be down.
-    let statfs_client = client.clone();
-    tokio::spawn(async move { statfs_client.statfs().await });
-    let squash = options.squash;
-    let mounted = pando_client_fuse::mount(client.clone(), point.path(), options).await?;
-    let _socket = if flags.no_socket { None } else { socket::listen(client, squash, credentials, &mounted) };
-    let served = async {
-        wait_for_answer(point.path()).await?;
+/// All that one run of a mount needs.
+pub struct MountRun<'a> {
+    pub flags: &'a MountFlags,
+    pub source: MountSource,
+    pub point: &'a MountTarget,
+    pub ready: &'a ReadyMessage,
+}
+
+impl MountRun<'_> {
+    fn client_config(&self) -> anyhow::Result<ClientConfig> {
+        let MountSource { local, tls, session_file, .. } = &self.source;
+        Ok(ClientConfig {
+            local: local.clone(),
+            tls: tls.clone(),
+            session_file: session_file.clone(),
+            ..self.flags.client_config()?
+        })
+    }
+
+    fn options(&self) -> MountOptions {
+        self.flags.mount_options(self.source.source.clone(), self.source.directory.clone())
+    }
+
+    /// Tries certificates, servers and store, without the folders that the running worker holds.
+    pub async fn check(&self, succession: &Succession) -> anyhow::Result<()> {
+        let config = ClientConfig { tls: self.source.tls.clone(), ..ClientConfig::default() };
+        let client = Client::connect_as(&self.source.address, config, self.source.tenant.clone()).await;
+        succession.check(&client.map_err(|error| anyhow!(error.detail))?, &self.options()).await
+    }
+
+    /// Connects, mounts or takes over, serves, unmounts, and stores the remaining data.
+    pub async fn serve(&self, origin: MountOrigin, stop: &mut StopSignal, monitor: &mut Monitor) -> anyhow::Result<()> {
+        crate::tls::announce_expiry(self.source.tls.clone());
+        let (client, served) = match origin {
+            MountOrigin::New(settings) => self.serve_new(settings, stop, monitor).await?,
+            MountOrigin::Inherited(inheritance) => {
+                let (client, mounted) =
+                    self.take_over(inheritance).await.unwrap_or_else(|error| worker::abandon(&error));
+                let announce = async {
+                    worker::report_took_over();
+                    Ok(())
+                };
+                let served = self.serve_mounted(&client, &mounted, announce, stop, monitor).await;
+                (client, served)
+            }
+        };
+        let stored = client.close().await;
+        served?;
+        stored.map_err(|e| {
+            anyhow!("some data could not be stored ({}); those files keep their last stored content", e.detail)
+        })
+    }
+
+    /// Returns the client that must be closed, and the result of the mount.
+    async fn serve_new(
+        &self,
+        settings: FixedSettings,
+        stop: &mut StopSignal,
+        monitor: &mut Monitor,
+    ) -> anyhow::Result<(Client, anyhow::Result<()>)> {
+        let MountSource { retry, address, tenant, local, .. } = &self.source;
+        let path = self.point.path();
+        let config = self.client_config()?;
+        let state = MountState::create().context("cannot reserve the memory for the mount's state")?;
+        let mut made = self.point.create()?;
+        let reservation = (!retry.limit().is_zero()).then(|| MountReservation::new(path)).transpose()?;
+        let client = tokio::select! {
+            connected = retry.connect(address, config, tenant.clone(), &state, self.ready) => connected?,
+            // A server in this process answers immediately. The signal is handled after mounting.
+            () = stop.wait(), if local.is_none() => bail!("stopped before {} was mounted", path.display()),
+        };
+        self.prepare(&client);
+        if local.is_some()
+            && let Err(error) = own_empty_root(&client).await
+        {
+            tracing::warn!(%error, "cannot change the owner of the root directory");
+        }
+        let served = async {
+            let cluster = client.cluster_id().await?;
+            let mounted = pando_client_fuse::mount(client.clone(), path, self.options()).await?;
+            let announce = async {
+                wait_for_answer(path).await?;
+                worker::report_mounted(&client, &mounted, cluster, settings)?;
+                mounted.warnings().iter().for_each(|warning| output::report(&format!("warning: {warning}")));
+                drop(reservation);
+                announce(self.flags, self.ready).map(|()| made.keep())
+            };
+            self.serve_mounted(&client, &mounted, announce, stop, monitor).await
+        };
+        let served = served.await;
+        Ok((client, served))
+    }
+
+    async fn take_over(&self, inheritance: Inheritance) -> anyhow::Result<(Client, Mounted)> {
+        let Inheritance { mount, cluster, log, cache_need } = inheritance;
+        log::serving();
+        let config = self.client_config()?;
+        let MountSource { address, tenant, .. } = &self.source;
+        let client = Client::connect_with_state(address, config, tenant.clone(), mount.state.clone(), cache_need).await;
+        let client = client.map_err(|error| anyhow!(error.detail))?;
+        ensure!(client.cluster_id().await? == cluster, "another cluster answers at {address} now");
+        self.prepare(&client);
+        let mounted = pando_client_fuse::take_over(client.clone(), self.point.path(), self.options(), mount).await?;
+        if let Some(log) = log {
+            daemon::detach(&log)?;
+        }
+        Ok((client, mounted))
+    }
+
+    fn prepare(&self, client: &Client) {
+        if self.flags.async_names {
+            client.enable_async_names();
+        }
+        // Fill the statfs cache, which answers during an outage. Do not wait: a shard may be down.
+        let client = client.clone();
+        tokio::spawn(async move { client.statfs().await });
+    }
+
+    async fn serve_mounted(
+        &self,
+        client: &Client,
+        mounted: &Mounted,
+        announce: impl Future<Output = anyhow::Result<()>>,
+        stop: &mut StopSignal,
+        monitor: &mut Monitor,
+    ) -> anyhow::Result<()> {
+        let path = self.point.path();
+        let credentials =
+            MountCredentials { folder: self.source.tls_folder.clone(), tenant: self.source.tenant.clone() };
+        let squash = self.options().squash;
+        let _socket =
+            if self.flags.no_socket { None } else { socket::listen(client.clone(), squash, credentials, mounted) };
         monitor.add(Arc::new(mounted.probe()));
         monitor.started();
-        mounted.warnings().iter().for_each(|warning| output::report(&format!("warning: {warning}")));
-        on_mounted()?;
-        log::started(format!("mount at {}", point.path().display()));
-        if flags.daemon {
-            // Repeat the warnings in the log, because nobody reads the terminal during boot.
-            mounted.warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
+        let served = async {
+            announce.await?;
+            log::started(format!("mount at {}", path.display()));
+            if self.flags.daemon {
+                // Repeat the warnings in the log, because nobody reads the terminal during boot.
+                mounted.warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
+            }
+            tokio::select! {
+                () = stop.wait() => Ok(()),
+                () = worker::hand_over_on_order(mounted) => Ok(()),
+                ended = mounted.wait() => ended.map_err(|e| anyhow!("the mount failed ({e}); start it again")),
+            }
+        };
+        let served = served.await;
+        keeper_link::report(&WorkerReport::Ending, &[]);
+        let users = processes::users(path);
+        if !users.is_empty() {
+            let users = processes::list(&users);
+            tracing::warn!("unmounting {}, which is in use by {users}; written data is stored", path.display());
         }
-        tokio::select! {
-            () = stop.wait() => Ok(()),
-            ended = mounted.wait() => ended.map_err(|e| anyhow!("the mount failed ({e}); start it again")),
-        }
-    };
-    let served = served.await;
-    let users = processes::users(point.path());
-    if !users.is_empty() {
-        let users = processes::list(&users);
-        tracing::warn!("unmounting {}, which is in use by {users}; written data is stored", point.path().display());
+        // Only open files can cause the timeout. The mount point is already free in that case.
+        let unmounted = timeout(UNMOUNT_TIME_MAX, mounted.unmount()).await.unwrap_or(Ok(()));
+        served?;
+        Ok(unmounted?)
     }
-    // Only open files can cause the timeout. The mount point is already free in that case.
-    let unmounted = timeout(UNMOUNT_TIME_MAX, mounted.unmount()).await.unwrap_or(Ok(()));
-    served?;
-    Ok(unmounted?)
 }
 
 fn announce(flags: &MountFlags, ready: &ReadyMessage) -> anyhow::Result<()> {

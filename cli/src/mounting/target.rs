@@ -50,6 +50,11 @@ impl MountTarget {
         }
     }
 
+    /// The point of a mount that is being taken over. Nobody would answer a look at it.
+    pub fn inherited(path: PathBuf) -> MountTarget {
+        MountTarget(path)
+    }
+
     /// Refuses data that the mount would hide.
     pub fn must_not_hide(&self, data: &Path) -> anyhow::Result<()> {
         match data.starts_with(&self.0) {

@@ -21,7 +21,7 @@ use pando_client_fuse::mount_table::{self, Mount};
 use pando_workflows::attributes;
 
 use crate::limits::SESSION_END_TIME_MAX;
-use crate::mounting::{copies, processes, reservation};
+use crate::mounting::{copies, keeper, processes, reservation};
 use crate::output::progress::ProgressLine;
 use crate::output::{self, escape, size};
 use crate::process::Process;
@@ -42,8 +42,9 @@ pub fn unmount(mountpoint: &Path, force: bool, time_max: Duration) -> anyhow::Re
         Some(mount) => bail!("{} is a mount of {}, not of Pando; use `umount {0}`", escape::shell(&point), mount.kind),
         None => return stop_waiting_mount(&point, time_max),
     };
-    let server = processes::server(&mount);
     let answer = if force { StoreOutcome::Dead } else { store(&point, time_max) };
+    let server = processes::server(&mount);
+    let keeper = keeper::control::process(&mount);
     let staging = match answer {
         StoreOutcome::Stored => staging(&point),
         StoreOutcome::Dead | StoreOutcome::CutOff(_) => None,
@@ -59,8 +60,8 @@ pub fn unmount(mountpoint: &Path, force: bool, time_max: Duration) -> anyhow::Re
     if mount_point::unmount(&point, detach)? == Unmounted::Busy {
         bail!("{} is busy: {}", point.display(), processes::describe_users(&point));
     }
-    if let Some(server) = server {
-        if let Some(location) = still_mounted(&mount, &server) {
+    if let Some(server) = &server {
+        if let Some(location) = still_mounted(&mount, server) {
             output::report(&format!(
                 "{} is unmounted; process {} goes on serving {location}",
                 point.display(),
@@ -68,7 +69,12 @@ pub fn unmount(mountpoint: &Path, force: bool, time_max: Duration) -> anyhow::Re
             ));
             return Ok(());
         }
-        wait_for_end(&server, &mount, users, time_max)?;
+        wait_for_end(server, &mount, users, time_max)?;
+    }
+    if let Some(keeper) =
+        keeper.filter(|keeper| server.is_some() || copies::points(&keeper.pid.to_string(), &mount).is_empty())
+    {
+        end_keeper(&keeper, time_max)?;
     }
     if let StoreOutcome::CutOff(cause) = answer {
         output::report(&format!("{cause}; check the mount's log for data that was not stored"));
@@ -83,6 +89,21 @@ pub fn unmount(mountpoint: &Path, force: bool, time_max: Duration) -> anyhow::Re
         ),
         _ => Ok(()),
     }
+}
+
+/// A keeper ends with its worker. One that is starting another worker has to be stopped.
+fn end_keeper(keeper: &Process, time_max: Duration) -> anyhow::Result<()> {
+    let start = Instant::now();
+    while keeper.is_running() {
+        if start.elapsed() > time_max {
+            bail!("the mount point is free, but process {} does not end; see its log", keeper.pid);
+        }
+        if start.elapsed() > SESSION_END_TIME_MAX {
+            keeper.terminate()?;
+        }
+        sleep(POLL_INTERVAL);
+    }
+    Ok(())
 }
 
 /// The result of asking a mount to store all data.
@@ -106,7 +127,7 @@ fn store(point: &Path, time_max: Duration) -> StoreOutcome {
     std::thread::spawn(move || {
         let start = Instant::now();
         let space = statvfs(&path);
-        if space == Err(Errno::ENOTCONN) {
+        if matches!(space, Err(Errno::ENOTCONN | Errno::ECONNABORTED)) {
             return drop(sender.send(StoreOutcome::Dead));
         }
         if space.is_err() || start.elapsed() > UNREACHABLE_AFTER {

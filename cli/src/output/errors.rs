@@ -12,7 +12,7 @@ pub fn report(error: &anyhow::Error) {
 }
 
 /// Joins an error and its causes into one line, and skips causes that the line already contains.
-fn one_line(error: &anyhow::Error) -> String {
+pub fn one_line(error: &anyhow::Error) -> String {
     let mut causes: Vec<String> = Vec::new();
     for cause in error.chain().map(|cause| cause.to_string().split_whitespace().collect::<Vec<_>>().join(" ")) {
         if !causes.iter().any(|before| before.contains(&cause)) {

@@ -7,13 +7,15 @@ use pando_client::{TenantName, Tls};
 use serde_json::json;
 
 use crate::data_directory;
+use crate::keeper_link::main_pid;
 use crate::monitor::{Monitor, MonitorFlags};
 use crate::mounting::flags::MountFlags;
 use crate::mounting::ready::{ReadyMessage, program};
+use crate::mounting::replace::{ReplaceOptions, replace};
 use crate::mounting::retry::RetryFlags;
-use crate::mounting::serve::{MountSource, serve};
-use crate::mounting::target::MountTarget;
-use crate::mounting::{daemon, processes};
+use crate::mounting::serve::{MountOrigin, MountRun, MountSource};
+use crate::mounting::worker::{self, FixedSettings};
+use crate::mounting::{daemon, keeper, processes};
 use crate::output::{Text, escape, with_name};
 use crate::runtime::block_on;
 use crate::signals::StopSignal;
@@ -52,6 +54,9 @@ pub(super) fn with_ports(meta: &str) -> Result<String, String> {
         parts.is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
     };
     match addresses.split(',').find(|address| !has_port(address)) {
+        Some(_) if std::env::args_os().any(|word| word == "--replace") => {
+            Err("with further flags, --replace needs the whole command line, with META before DIR".into())
+        }
         Some(address) => Err(format!("\"{address}\" is not HOST:PORT; `pando status` shows where a server listens")),
         None => Ok(meta.to_owned()),
     }
@@ -68,21 +73,36 @@ pub(super) fn stated_tenant(stated: Option<&TenantName>, tls: Option<&Tls>) -> a
 }
 
 pub fn run(args: &MountArgs, as_json: bool) -> anyhow::Result<ExitCode> {
+    if worker::is_worker() {
+        return work(args, as_json);
+    }
+    if args.mount.replace {
+        let local_paths =
+            args.mount.local_paths().chain(args.log.as_deref()).chain(args.certificates.given()).collect();
+        return replace(&args.mountpoint, ReplaceOptions::OfThisCommand { local_paths }, as_json);
+    }
     if args.mount.daemon && !daemon::is_child() {
         let is_repeated = processes::is_repeated(&args.meta, &args.mountpoint, args.retry.bg)?;
         return if is_repeated { Ok(ExitCode::SUCCESS) } else { daemon::start() };
     }
-    if args.mount.daemon {
-        daemon::leave_terminal()?;
-    }
+    keeper::run(args.mount.daemon)
+}
+
+fn work(args: &MountArgs, as_json: bool) -> anyhow::Result<ExitCode> {
     let log = match &args.log {
         Some(log) => std::path::absolute(log)?,
         None => data_directory::default_path()?.join("mount.log"),
     };
-    let point = MountTarget::check(&args.mountpoint)?;
+    let (address, directory) = args.meta.split_once('/').unwrap_or((&args.meta, ""));
+    let settings = FixedSettings::new(&args.mount, directory, None)?;
+    let (point, mut succession) = worker::begin(&args.mountpoint, &settings)?;
+    if args.log.is_some()
+        && let Some(inherited) = succession.as_mut().and_then(|succession| succession.log.as_mut())
+    {
+        inherited.clone_from(&log);
+    }
     pando_client_fuse::protect_process();
     pando_client_fuse::share_memory();
-    let (address, directory) = args.meta.split_once('/').unwrap_or((&args.meta, ""));
     let (tls, session_file) = (args.certificates.read()?, None);
     let (source, retry) = (args.meta.clone(), args.retry);
     let mount_source = MountSource {
@@ -97,7 +117,7 @@ pub fn run(args: &MountArgs, as_json: bool) -> anyhow::Result<ExitCode> {
         session_file,
     };
     let shown = escape::shell(point.path());
-    let json = json!({ "ready": true, "address": args.meta, "pid": std::process::id() });
+    let json = json!({ "ready": true, "address": args.meta, "pid": main_pid() });
     let ready = ReadyMessage {
         text: Text::from(&format!(
             "pando is ready at {shown} (metadata server {}); stop it with `{} umount {shown}`",
@@ -108,10 +128,15 @@ pub fn run(args: &MountArgs, as_json: bool) -> anyhow::Result<ExitCode> {
         as_json,
         log,
     };
+    let run = MountRun { flags: &args.mount, source: mount_source, point: &point, ready: &ready };
+    if let Some(succession) = succession.as_ref().filter(|succession| succession.must_check) {
+        block_on(run.check(succession))?;
+    }
+    let origin = MountOrigin::of(succession, settings)?;
     block_on(async {
         let mut stop = StopSignal::listen()?;
         let mut monitor = Monitor::start(&args.monitor).await?;
-        serve(&args.mount, mount_source, &point, &ready, &mut stop, &mut monitor).await
+        run.serve(origin, &mut stop, &mut monitor).await
     })?;
     Ok(ExitCode::SUCCESS)
 }

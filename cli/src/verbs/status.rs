@@ -31,12 +31,41 @@ pub async fn run(args: &StatusArgs, as_json: bool) -> anyhow::Result<ExitCode> {
         ClusterRoute::Direct(cluster) => cluster.report().await?,
         ClusterRoute::Mount(relay) => relay.report()?,
     };
-    output::print(as_json, &as_value(&address, &report), as_text(&address, &report))?;
+    let mut value = as_value(&address, &report);
+    let mut text = as_text(&address, &report);
+    let (lines, values): (Vec<String>, Vec<Value>) = restarted_mounts(&report.mount.cluster).into_iter().unzip();
+    lines.iter().for_each(|line| text.push(line));
+    value["restarted_mounts"] = values.into();
+    output::print(as_json, &value, text)?;
     Ok(match health(&report) {
         "unavailable" => ExitCode::FAILURE,
         "problems" if args.check => ExitCode::from(PROBLEMS),
         _ => ExitCode::SUCCESS,
     })
+}
+
+/// This host's mounts of the cluster that have had more than one worker, as text and as JSON.
+#[cfg(feature = "mount")]
+fn restarted_mounts(cluster: &str) -> Vec<(String, Value)> {
+    use crate::mounting::keeper::control::{self, KeeperSummary};
+
+    let describe = |KeeperSummary { point, crashes, replacements, last_crash, .. }| {
+        let point = std::path::Path::new(&point);
+        let restarts = count(crashes + replacements, "restart");
+        let mut line = format!("the mount at {} has had {restarts}, {crashes} of them after a crash", point.display());
+        if let Some(reason) = &last_crash {
+            line += &format!("; the last worker that crashed {reason}");
+        }
+        let value = json!({ "crashes": crashes, "replacements": replacements, "last_crash": last_crash });
+        (line, output::with_name(value, "mountpoint", point))
+    };
+    let own = control::summaries().into_iter().filter(|summary| summary.cluster == cluster);
+    own.filter(|summary| summary.crashes + summary.replacements > 0).map(describe).collect()
+}
+
+#[cfg(not(feature = "mount"))]
+fn restarted_mounts(_cluster: &str) -> Vec<(String, Value)> {
+    Vec::new()
 }
 
 fn health(report: &FullReport) -> &'static str {

@@ -12,19 +12,22 @@ use pando_s3_gateway::{Gateway, GatewayConfig};
 use serde_json::json;
 
 use crate::data_directory::DataDirectory;
+use crate::keeper_link::main_pid;
 use crate::monitor::{Monitor, MonitorFlags};
-use crate::mounting::daemon;
 use crate::mounting::flags::MountFlags;
 use crate::mounting::ready::{ReadyMessage, program};
+use crate::mounting::replace::{ReplaceOptions, replace};
 use crate::mounting::retry::RetryFlags;
-use crate::mounting::serve::{MountSource, serve};
+use crate::mounting::serve::{MountOrigin, MountRun, MountSource};
 use crate::mounting::target::MountTarget;
+use crate::mounting::worker::{self, FixedSettings};
+use crate::mounting::{daemon, keeper};
 use crate::output::{Text, escape, with_name};
 use crate::runtime::block_on;
 use crate::server_flags::ServerFlags;
 use crate::signals::StopSignal;
 
-/// Run a metadata server and a mount on this machine, in one process
+/// Run a metadata server and a mount on this machine
 #[derive(Debug, clap::Args)]
 pub struct UpArgs {
     /// Mount point: an empty directory, or a path to create
@@ -46,18 +49,33 @@ pub struct UpArgs {
 }
 
 pub fn run(args: &UpArgs, as_json: bool) -> anyhow::Result<ExitCode> {
+    if worker::is_worker() {
+        return work(args, as_json);
+    }
+    if args.mount.replace {
+        let local_paths =
+            args.mount.local_paths().chain(args.data.as_deref()).chain(args.settings.certificates.given()).collect();
+        return replace(&args.mountpoint, ReplaceOptions::OfThisCommand { local_paths }, as_json);
+    }
     if args.mount.daemon && !daemon::is_child() {
         return daemon::start();
     }
-    if args.mount.daemon {
-        daemon::leave_terminal()?;
-    }
+    keeper::run(args.mount.daemon)
+}
+
+fn work(args: &UpArgs, as_json: bool) -> anyhow::Result<ExitCode> {
     let data = DataDirectory::at(args.data.as_deref())?;
-    let point = MountTarget::check(&args.mountpoint)?;
+    let settings = FixedSettings::new(&args.mount, "", Some(data.path()))?;
+    let (point, succession) = worker::begin(&args.mountpoint, &settings)?;
     pando_client_fuse::protect_process();
     point.must_not_hide(data.path())?;
+    if succession.is_some() {
+        data.must_exist()?;
+        args.settings.for_data(&data)?;
+    }
+    let origin = MountOrigin::of(succession, settings)?;
     let config = args.settings.for_up(&data)?;
-    block_on(start_and_serve(args, &data, &point, config, as_json))?;
+    block_on(start_and_serve(args, &data, &point, origin, config, as_json))?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -65,6 +83,7 @@ async fn start_and_serve(
     args: &UpArgs,
     data: &DataDirectory,
     point: &MountTarget,
+    origin: MountOrigin,
     config: Config,
     as_json: bool,
 ) -> anyhow::Result<()> {
@@ -105,7 +124,8 @@ async fn start_and_serve(
             tls_folder: args.settings.certificates.folder()?,
             session_file,
         };
-        serve(&args.mount, mount_source, point, &ready, &mut stop, &mut monitor).await
+        let run = MountRun { flags: &args.mount, source: mount_source, point, ready: &ready };
+        run.serve(origin, &mut stop, &mut monitor).await
     };
     let served = served.await;
     if let Some(gateway) = gateway {
@@ -126,7 +146,7 @@ fn ready(args: &UpArgs, data: &DataDirectory, point: &MountTarget, address: &str
     let next = format!(
         "try next: copy something in with `cp -r`, then `{pando} status --data {folder}{tls}`; a second mount: `{pando} mount {address} DIR{tls}`"
     );
-    let json = json!({ "ready": true, "address": address, "pid": std::process::id() });
+    let json = json!({ "ready": true, "address": address, "pid": main_pid() });
     let json = with_name(with_name(json, "mountpoint", point.path()), "data", data.path());
     ReadyMessage { text: Text::from_iter([ready, next]), json, as_json, log: data.log() }
 }

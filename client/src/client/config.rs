@@ -42,11 +42,32 @@ pub struct ClientConfig {
     pub async_close: bool,
 }
 
-pub(super) fn open_cache(config: &LocalCache, info: &MountInfo) -> Result<Arc<DiskCache>, FsError> {
-    DiskCache::open(config, &info.cluster, &ClusterHistory::of(info)).map_err(|error| {
-        let folder = config.folder.display();
-        FsError::unavailable(format!("the local cache {folder} cannot be used: {error}"))
-    })
+/// What a client does if its local cache cannot be used.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy)]
+pub enum CacheNeed {
+    /// It fails.
+    Required,
+    /// It reads from the store. A failed cache disk must not end a running mount.
+    Optional,
+}
+
+pub(super) fn open_cache(
+    config: &LocalCache,
+    info: &MountInfo,
+    need: CacheNeed,
+) -> Result<Option<Arc<DiskCache>>, FsError> {
+    let folder = config.folder.display();
+    match (DiskCache::open(config, &info.cluster, &ClusterHistory::of(info)), need) {
+        (Ok(cache), _) => Ok(Some(cache)),
+        (Err(error), CacheNeed::Required) => {
+            Err(FsError::unavailable(format!("the local cache {folder} cannot be used: {error}")))
+        }
+        (Err(error), CacheNeed::Optional) => {
+            tracing::warn!(%folder, %error, "the mount goes on without its local cache");
+            Ok(None)
+        }
+    }
 }
 
 pub(super) fn buffers(config: &ClientConfig) -> Buffers {

@@ -8,14 +8,17 @@
 
 use std::collections::HashMap;
 use std::ops::Range;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Instant;
 
+use pando_metaclient::mount_state::{MountState, Saved, StateKind, StateRecord};
 use pando_types::{Attr, Errno, FsError, InodeId, SegmentId, Timestamp};
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 
 use crate::file::Files;
-use crate::file::handle::FileHandle;
+use crate::file::handle::{FileHandle, HandleId};
 use crate::range_set::RangeSet;
 
 /// The limit of remembered files, at about 400 bytes each. Beyond it the oldest half is forgotten.
@@ -24,11 +27,12 @@ const FILES_MAX: usize = 64 << 10;
 const RANGES_MAX: usize = 64;
 
 /// The bytes that one file lacks.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Loss {
     pub(super) ranges: RangeSet,
     pub(super) error: FsError,
-    /// When bytes were last dropped. A handle that was opened later has not written them.
+    /// When bytes were last dropped.
+    #[serde(skip, default = "Instant::now")]
     pub(super) time: Instant,
     pub(super) committed: CommittedState,
     /// The directory that has the file's name, if it is known.
@@ -38,7 +42,7 @@ pub(crate) struct Loss {
 }
 
 /// A file after this client's last commit. A difference shows that another client has written it.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(super) struct CommittedState {
     version: u64,
     mtime: Timestamp,
@@ -56,15 +60,46 @@ impl CommittedState {
     }
 }
 
+#[derive(Clone, Serialize, Deserialize)]
+struct FileLoss {
+    inode: InodeId,
+    loss: Loss,
+    /// A handle that was opened after this one has not written the lost bytes.
+    last_handle: HandleId,
+}
+
+impl Saved for FileLoss {
+    const KIND: StateKind = StateKind::Loss;
+}
+
+type LossTable = HashMap<InodeId, (FileLoss, StateRecord)>;
+
 /// The losses of all files of a client, open or closed.
 #[derive(Default)]
 pub(crate) struct Losses {
-    files: Mutex<HashMap<InodeId, Loss>>,
+    files: Mutex<LossTable>,
     /// The length of `files`, so that calls take no lock while nothing is lost.
     count: AtomicUsize,
+    state: MountState,
+    /// The id of the client's newest handle.
+    last_handle: Arc<AtomicU64>,
 }
 
 impl Losses {
+    pub(super) fn new(state: MountState, last_handle: Arc<AtomicU64>) -> Losses {
+        Losses { state, last_handle, ..Losses::default() }
+    }
+
+    /// Takes the losses of a predecessor.
+    pub(super) fn inherit(&self) -> Result<(), FsError> {
+        let mut files = self.files.lock();
+        for (file, record) in self.state.inherit::<FileLoss>()? {
+            files.insert(file.inode, (file, record));
+        }
+        self.count.store(files.len(), Ordering::Release);
+        Ok(())
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.count.load(Ordering::Acquire) == 0
     }
@@ -72,7 +107,9 @@ impl Losses {
     /// Adds to the loss of a file.
     pub(super) fn record(&self, inode: InodeId, mut loss: Loss) {
         let mut files = self.files.lock();
-        if let Some(earlier) = files.remove(&inode) {
+        let mut record = StateRecord::default();
+        if let Some((FileLoss { loss: earlier, .. }, earlier_record)) = files.remove(&inode) {
+            record = earlier_record;
             for (from, to) in earlier.ranges.iter() {
                 loss.ranges.insert(from, to);
             }
@@ -83,7 +120,9 @@ impl Losses {
                 forget_older_half(&mut files);
             }
             limit_ranges(&mut loss.ranges);
-            files.insert(inode, loss);
+            let file = FileLoss { inode, loss, last_handle: HandleId(self.last_handle.load(Ordering::Relaxed)) };
+            self.state.save(&mut record, || file.clone());
+            files.insert(inode, (file, record));
         }
         self.count.store(files.len(), Ordering::Release);
     }
@@ -117,11 +156,13 @@ impl Losses {
             return;
         }
         let mut files = self.files.lock();
-        let Some(loss) = files.get_mut(&inode) else { return };
-        change(loss);
-        if loss.ranges.is_empty() {
+        let Some((file, record)) = files.get_mut(&inode) else { return };
+        change(&mut file.loss);
+        if file.loss.ranges.is_empty() {
             files.remove(&inode);
             self.count.store(files.len(), Ordering::Release);
+        } else {
+            self.state.save(record, || file.clone());
         }
     }
 
@@ -129,7 +170,7 @@ impl Losses {
         if self.is_empty() {
             return None;
         }
-        self.files.lock().get(&inode).cloned()
+        self.files.lock().get(&inode).map(|(file, _)| file.loss.clone())
     }
 
     /// The files whose loss `is_wanted` selects, each with its directory.
@@ -138,13 +179,17 @@ impl Losses {
             return Vec::new();
         }
         let files = self.files.lock();
-        files.iter().filter(|(_, loss)| is_wanted(loss)).map(|(inode, loss)| (*inode, loss.directory)).collect()
+        let wanted = files.values().filter(|(file, _)| is_wanted(&file.loss));
+        wanted.map(|(file, _)| (file.inode, file.loss.directory)).collect()
     }
 
     /// Fails if bytes are lost that were written while this handle was open.
     pub(super) fn check_writer(&self, handle: &FileHandle) -> Result<(), FsError> {
-        match self.find(handle.file.inode) {
-            Some(loss) if handle.opened <= loss.time => Err(loss.error),
+        if self.is_empty() {
+            return Ok(());
+        }
+        match self.files.lock().get(&handle.file.inode) {
+            Some((file, _)) if handle.id <= file.last_handle => Err(file.loss.error.clone()),
             _ => Ok(()),
         }
     }
@@ -158,10 +203,10 @@ fn limit_ranges(ranges: &mut RangeSet) {
     }
 }
 
-fn forget_older_half(files: &mut HashMap<InodeId, Loss>) {
-    let mut times: Vec<Instant> = files.values().map(|loss| loss.time).collect();
+fn forget_older_half(files: &mut LossTable) {
+    let mut times: Vec<Instant> = files.values().map(|(file, _)| file.loss.time).collect();
     let middle = *times.select_nth_unstable(files.len() / 2).1;
-    files.retain(|_, loss| loss.time > middle);
+    files.retain(|_, (file, _)| file.loss.time > middle);
     tracing::error!("over {FILES_MAX} files have lost bytes; the older half of them can be renamed again");
 }
 

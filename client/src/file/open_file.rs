@@ -5,15 +5,18 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
+use pando_metaclient::mount_state::{MountState, Saved, StateKind, StateRecord};
 use pando_types::request::Content;
 use pando_types::{FsError, InodeId};
 use parking_lot::{Mutex, MutexGuard};
+use serde::{Deserialize, Serialize};
 
 use crate::cache::admission::Admission;
 use crate::file::losses::lost_bytes;
 use crate::file::read::local_cache::CachedCopy;
 use crate::file::read::prefetch::ReadStreams;
 use crate::file::state::FileState;
+use crate::file::state::uncommitted::{StoredChanges, UncommittedSummary};
 
 /// The shared part of all handles of an inode.
 pub(crate) struct OpenFile {
@@ -41,10 +44,38 @@ pub(crate) struct OpenFile {
     counted: AtomicBool,
     /// The number of the client's files that have uncommitted changes.
     uncommitted: Arc<AtomicUsize>,
+    mount_state: MountState,
+    /// Locked after `state`.
+    record: Mutex<FileRecord>,
+}
+
+/// What a successor learns of a file with uncommitted changes.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct UncommittedFile {
+    pub(crate) inode: InodeId,
+    pub(crate) summary: UncommittedSummary,
+    pub(crate) stored: Option<StoredChanges>,
+}
+
+impl Saved for UncommittedFile {
+    const KIND: StateKind = StateKind::UncommittedFile;
+}
+
+#[derive(Default)]
+struct FileRecord {
+    record: StateRecord,
+    summary: Option<UncommittedSummary>,
+    /// The record no longer follows the state: the file is closed, or being handed over.
+    is_final: bool,
 }
 
 impl OpenFile {
-    pub(crate) fn new(inode: InodeId, state: FileState, uncommitted: Arc<AtomicUsize>) -> OpenFile {
+    pub(crate) fn new(
+        inode: InodeId,
+        state: FileState,
+        uncommitted: Arc<AtomicUsize>,
+        mount_state: MountState,
+    ) -> OpenFile {
         OpenFile {
             inode,
             state: Mutex::new(state),
@@ -61,6 +92,8 @@ impl OpenFile {
             failing: AtomicBool::new(false),
             counted: AtomicBool::new(false),
             uncommitted,
+            mount_state,
+            record: Mutex::default(),
         }
     }
 
@@ -75,7 +108,53 @@ impl OpenFile {
                 false => self.uncommitted.fetch_sub(1, Ordering::Relaxed),
             };
         }
+        if self.mount_state.is_enabled() {
+            let summary = state.uncommitted();
+            let mut record = self.record.lock();
+            if summary != record.summary && !record.is_final {
+                self.save(&mut record, summary, None);
+            }
+        }
         result
+    }
+
+    fn save(&self, record: &mut FileRecord, summary: Option<UncommittedSummary>, stored: Option<StoredChanges>) {
+        record.summary = summary;
+        match summary {
+            Some(summary) => {
+                self.mount_state.save(&mut record.record, || UncommittedFile { inode: self.inode, summary, stored })
+            }
+            None => record.record.remove(),
+        }
+    }
+
+    /// Saves the changes for a successor. Returns false unless all their bytes are stored. Nothing
+    /// may be written or committed until [`Self::withdraw_stored_changes`].
+    pub(crate) fn save_stored_changes(&self) -> bool {
+        let state = self.lock();
+        let Some(stored) = state.stored_changes() else { return false };
+        let mut record = self.record.lock();
+        self.save(&mut record, state.uncommitted(), Some(stored));
+        record.is_final = true;
+        true
+    }
+
+    /// Saves only the summary again, which stays true when the file is written.
+    pub(crate) fn withdraw_stored_changes(&self) {
+        let state = self.lock();
+        let mut record = self.record.lock();
+        self.save(&mut record, state.uncommitted(), None);
+        record.is_final = false;
+    }
+
+    /// Continues the changes of a predecessor. Its record stays until a commit begins, or until
+    /// [`Self::withdraw_stored_changes`].
+    pub(crate) fn inherit(&self, stored: StoredChanges, directory: Option<InodeId>, record: StateRecord) {
+        self.with(|state| {
+            state.inherit(stored);
+            state.directory = directory;
+            *self.record.lock() = FileRecord { record, summary: state.uncommitted(), is_final: false };
+        });
     }
 
     /// Adds the first page of the content map, which shows whether the file is imported.
@@ -145,6 +224,7 @@ impl OpenFile {
             let error = self.last_failure();
             self.lock().record_loss(error);
         }
+        *self.record.lock() = FileRecord { is_final: true, ..FileRecord::default() };
     }
 
     fn lock(&self) -> MutexGuard<'_, FileState> {

@@ -8,8 +8,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use dashmap::DashMap;
+use dashmap::{DashMap, DashSet};
 use pando_metaclient::clock::now;
+use pando_metaclient::mount_state::MountState;
 use pando_segments::Store;
 use pando_types::{Attr, Errno, FileKind, FsError, InodeId, SegmentId, SessionId};
 use parking_lot::{Mutex, MutexGuard};
@@ -70,6 +71,8 @@ pub(crate) struct Buffers {
     pub(crate) local: Option<Arc<DiskCache>>,
     /// The disk that holds segments until they are uploaded.
     pub(crate) staging: Option<StagingDisk>,
+    /// The shared memory for a successor.
+    pub(crate) state: MountState,
 }
 
 /// The resources that a client uses.
@@ -95,8 +98,11 @@ pub(crate) struct Files {
     signals: Mutex<MemorySignals>,
     pub(super) table: Arc<OpenTable>,
     pub(crate) losses: Arc<Losses>,
-    handles: DashMap<HandleId, Arc<FileHandle>>,
-    last_handle: AtomicU64,
+    pub(super) handles: DashMap<HandleId, Arc<FileHandle>>,
+    /// The handles of a predecessor that cannot go on.
+    pub(super) broken_handles: DashSet<HandleId>,
+    last_handle: Arc<AtomicU64>,
+    pub(super) mount_state: MountState,
     pub(super) uploads: Arc<TransferWindow>,
     /// Files may be committed after their close.
     pub(super) async_close: bool,
@@ -139,6 +145,7 @@ impl Files {
         let segments = Segments::new(store, staging, traffic, metadata.clone());
         let packer = Packer::new(metadata.clone(), segments.clone());
         let chunks = ChunkCache::new(budget.clone(), chunk_share(buffer_bytes));
+        let last_handle = Arc::new(AtomicU64::new(buffers.state.first_number()));
         let files = Arc::new(Files {
             inline_mover: InlineMover::start(packer.clone(), chunks.clone(), budget.clone()),
             packer,
@@ -149,9 +156,11 @@ impl Files {
             pressure: watch::Sender::new(Level::Free),
             signals: Mutex::default(),
             table: Arc::default(),
-            losses: Arc::default(),
+            losses: Arc::new(Losses::new(buffers.state.clone(), last_handle.clone())),
             handles: DashMap::new(),
-            last_handle: AtomicU64::new(0),
+            broken_handles: DashSet::new(),
+            last_handle,
+            mount_state: buffers.state.clone(),
             uploads,
             async_close,
             closed: Arc::new(Semaphore::new(CLOSED_MAX as usize)),
@@ -231,7 +240,7 @@ impl Files {
         if self.segments.store.is_far() {
             state.large_blocks_from = FAR_SMALL_BLOCKS_UNTIL;
         }
-        OpenFile::new(inode, state, self.uncommitted.clone())
+        OpenFile::new(inode, state, self.uncommitted.clone(), self.mount_state.clone())
     }
 
     fn empty(&self, file: &OpenFile, kill_privileges: bool) {
@@ -267,7 +276,10 @@ impl Files {
     /// Drops a handle. Commits remaining changes, unless the file has no name or its last commit
     /// failed.
     pub(crate) async fn release(self: &Arc<Self>, id: HandleId) {
-        let Some((_, handle)) = self.handles.remove(&id) else { return };
+        let Some((_, handle)) = self.handles.remove(&id) else {
+            self.broken_handles.remove(&id);
+            return;
+        };
         let file = handle.file.clone();
         let inode = file.inode;
         let has_changes = handle.mode.write && !file.is_clean() && !file.is_failing();
@@ -288,7 +300,7 @@ impl Files {
         file.fail(error);
     }
 
-    fn leave(&self, inode: InodeId) {
+    pub(super) fn leave(&self, inode: InodeId) {
         if self.table.leave(inode) == AfterClose::Orphan {
             self.orphans.release(inode);
         }
@@ -339,7 +351,11 @@ impl Files {
     /// A name of the inode was removed. `held` means that it was the last name, and that the server
     /// keeps the inode for this client.
     pub(crate) fn lost_name(&self, inode: InodeId, held: bool) {
-        if held && !self.table.orphan(inode) {
+        if !held {
+            return;
+        }
+        self.orphans.save(&self.mount_state, inode);
+        if !self.table.orphan(inode) {
             self.orphans.release(inode);
         }
     }
@@ -350,6 +366,7 @@ impl Files {
         if !held {
             return;
         }
+        self.orphans.save(&self.mount_state, inode);
         self.orphans.replaced.lock().insert(inode);
         let files = Arc::downgrade(self);
         tokio::spawn(async move {
@@ -395,7 +412,18 @@ impl Files {
     }
 
     pub(super) fn handle(&self, id: HandleId) -> Result<Arc<FileHandle>, FsError> {
-        self.handles.get(&id).map(|h| h.clone()).ok_or_else(|| FsError::user(Errno::EBADF))
+        if let Some(handle) = self.handles.get(&id) {
+            return Ok(handle.clone());
+        }
+        self.refuse_broken(id)?;
+        Err(FsError::user(Errno::EBADF))
+    }
+
+    pub(super) fn refuse_broken(&self, id: HandleId) -> Result<(), FsError> {
+        if self.broken_handles.contains(&id) {
+            return Err(FsError::unavailable("this open file has lost data in a crash of the mount; open it again"));
+        }
+        Ok(())
     }
 
     /// Whether an inode is open or is being opened.

@@ -1,14 +1,16 @@
 //! Releases orphans in batches. An orphan is an inode without a name that the server keeps until
 //! this client has closed it.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use pando_types::InodeId;
+use pando_metaclient::mount_state::{MountState, Saved, StateKind, StateRecord};
 use pando_types::limits::INODES_PER_RECLAIM_MAX;
+use pando_types::{FsError, InodeId};
 use parking_lot::{Mutex, MutexGuard};
+use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
 use crate::file::metadata::Metadata;
@@ -30,15 +32,32 @@ pub(crate) struct ClosedOrphans {
     releasing: tokio::sync::Mutex<()>,
     /// The number of releases so far.
     releases: AtomicU64,
+    /// One for each orphan that is not released yet, open or closed.
+    records: Mutex<HashMap<InodeId, StateRecord>>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct SavedOrphan(InodeId);
+
+impl Saved for SavedOrphan {
+    const KIND: StateKind = StateKind::Orphan;
 }
 
 impl ClosedOrphans {
+    pub(super) fn save(&self, state: &MountState, inode: InodeId) {
+        if state.is_enabled() {
+            self.records.lock().entry(inode).or_insert_with(|| state.add(|| SavedOrphan(inode)));
+        }
+    }
+
     /// Queues an orphan for release.
     pub(crate) fn release(&self, inode: InodeId) {
         let mut waiting = self.lock();
         if waiting.len() < ORPHANS_MAX {
             waiting.push(inode);
             self.added.notify_one();
+        } else {
+            self.records.lock().remove(&inode);
         }
     }
 
@@ -54,6 +73,10 @@ impl ClosedOrphans {
                 if let Err(error) = metadata.release_orphans(batch.to_vec()).await {
                     tracing::debug!(%error, "closed orphans could not be released yet");
                     left.extend_from_slice(batch);
+                    continue;
+                }
+                for inode in batch {
+                    self.records.lock().remove(inode);
                 }
             }
         }
@@ -79,6 +102,15 @@ impl ClosedOrphans {
 }
 
 impl Files {
+    /// Takes the orphans of a predecessor, after its open files are in the table.
+    pub(super) fn inherit_orphans(&self) -> Result<(), FsError> {
+        for (SavedOrphan(inode), record) in self.mount_state.inherit()? {
+            self.orphans.records.lock().insert(inode, record);
+            self.lost_name(inode, true);
+        }
+        Ok(())
+    }
+
     /// Stops keeping the replaced files that `take` removes from the set.
     pub(super) fn end_delay<I: IntoIterator<Item = InodeId>>(&self, take: impl FnOnce(&mut HashSet<InodeId>) -> I) {
         // The set stays locked, so that an orphan is always in the set or in the queue.

@@ -21,6 +21,7 @@ mod lost;
 pub(super) mod pending;
 pub(super) mod quota;
 pub(super) mod sealed;
+pub(super) mod uncommitted;
 
 use std::sync::Arc;
 use std::time::Instant;

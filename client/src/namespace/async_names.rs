@@ -56,6 +56,7 @@ impl Namespace {
         inode: InodeId,
         change: impl Fn() -> LocalOutcome<()>,
     ) -> bool {
+        self.meta.record_local_change(inode);
         loop {
             match self.delegations().while_indexed(inode, delegation, &change) {
                 LocalOutcome::Done(()) => {

@@ -10,6 +10,7 @@
 
 mod directory;
 mod lost_changes;
+mod redelivery;
 mod schedule;
 mod tree;
 
@@ -48,17 +49,20 @@ pub(crate) struct Delegations {
     roots: Mutex<BTreeMap<InodeId, Arc<HeldDelegation>>>,
     pub(crate) lost: Arc<LostChanges>,
     schedule: Arc<DeliverySchedule>,
+    /// Held while the changes of a predecessor are delivered.
+    redelivering: tokio::sync::Mutex<()>,
 }
 
 impl Delegations {
     pub(crate) fn new(meta: Meta) -> Delegations {
         Delegations {
-            meta,
             by_inode: DashMap::new(),
             inode_count: AtomicUsize::new(0),
             roots: Mutex::default(),
-            lost: Arc::default(),
+            lost: Arc::new(LostChanges::new(meta.mount_state().clone())),
             schedule: Arc::default(),
+            redelivering: tokio::sync::Mutex::default(),
+            meta,
         }
     }
 
@@ -229,6 +233,7 @@ impl Delegations {
 
     /// Gives back a delegation for which this client has no state.
     pub(crate) async fn give_back_unknown(&self, directory: InodeId) {
+        drop(self.redelivering.lock().await);
         let empty = Delivery { directory, changes: Vec::new(), last: true };
         if let Err(error) = self.meta.deliver(empty).await {
             tracing::debug!(%directory, %error, "cannot return a delegation; its shard will revoke it");

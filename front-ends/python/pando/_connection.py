@@ -8,7 +8,7 @@ from contextlib import contextmanager, suppress
 from operator import itemgetter
 from typing import IO, Any, Literal, TypeVar, overload
 
-from . import _mounts, _pando
+from . import _mounts, _pando, _restarts
 from ._checkpoints import path_below_root, process_start
 from ._links import ClusterLink, Link, MountLink, Settings, link_for
 from ._types import OFFSET_MAX, Buffer, PathName, Stat, checked_offset, memory_of
@@ -153,7 +153,7 @@ class Connection:
             items = [(_encode(link, paths[at]), at) for at in positions]
             # Comparing only the paths is faster than comparing the pairs.
             items.sort(key=itemgetter(0))
-            for (_, at), result in zip(items, call(link, items), strict=True):
+            for (_, at), result in zip(items, _run_batch(call, link, items), strict=True):
                 results[at] = result
         return results
 
@@ -569,6 +569,20 @@ def _encode(link: Link, path: PathName) -> bytes:
     if 0 in encoded:
         raise ValueError("embedded null byte")
     return link.prefix + b"/" + encoded if encoded or not link.prefix else link.prefix
+
+
+def _run_batch(
+    call: Callable[[Link, list[tuple[bytes, int]]], list[T]],
+    link: Link,
+    items: list[tuple[bytes, int]],
+) -> list[T]:
+    """Runs a batch again if its mount has died and comes back. Each batch can be repeated."""
+    results = call(link, items)
+    if not any(map(_restarts.is_disconnection, results)):
+        _restarts.note_alive(link.point)
+    elif _restarts.wait_for_mount(link.point):
+        return call(link, items)
+    return results
 
 
 def _places(link: Link, items: list[tuple[bytes, int]]) -> list[tuple[str, bytes]]:

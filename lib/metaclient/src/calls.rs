@@ -11,8 +11,9 @@ use pando_types::caller::User;
 use pando_types::request::{
     Answer, ApplyChange, Ask, CloseSession, InodeRead, JoinSession, OpenSession, Request, RequestMessage, Response,
 };
-use pando_types::{Command, Envelope, Errno, FsError, OpId, Reply, SessionId, ShardId, SlotId};
+use pando_types::{Command, Envelope, Errno, ErrorKind, FsError, OpId, Reply, SessionId, ShardId, SlotId};
 
+use crate::change_record::{ChangeOutcome, ChangeRecord};
 use crate::connection::{ClusterConnection, ROOT_SLOT};
 use crate::copies::changes::OwnChange;
 use crate::previous_session::SessionFile;
@@ -34,6 +35,18 @@ pub(crate) struct Calls {
     pub(crate) user: Option<User>,
     /// Whether the caller has stopped waiting, so that a held-back change is not sent again.
     pub(crate) is_given_up: Option<Arc<dyn Fn() -> bool + Send + Sync>>,
+    /// Where a change that must not happen twice saves its progress.
+    pub(crate) record: Option<Arc<ChangeRecord>>,
+}
+
+/// What a successor must know of the answer to a change.
+pub(crate) fn outcome_of(answer: &Result<Response, CallFailure>) -> ChangeOutcome {
+    match answer {
+        Ok(Response::Reply(reply)) => ChangeOutcome::of_reply(reply),
+        Err(CallFailure::HeldBack { .. }) => ChangeOutcome::NotApplied,
+        Err(CallFailure::Error(error)) if error.kind == ErrorKind::User => ChangeOutcome::NotApplied,
+        _ => ChangeOutcome::Unknown,
+    }
 }
 
 impl Calls {
@@ -123,7 +136,12 @@ impl Calls {
             let repeatable = facts.repeatable;
             envelope.op = op.id();
             envelope.acked = op.acked();
-            match self.connection.send(slot, &mut message, deadline).await {
+            let sending = self.record.as_ref().and_then(|record| record.begin(slot, self.user.as_ref(), envelope));
+            let answer = self.connection.send(slot, &mut message, deadline).await;
+            if let Some(mut sending) = sending {
+                sending.outcome = outcome_of(&answer);
+            }
+            match answer {
                 Ok(Response::Reply(Reply::Refused(errno))) => return Err(FsError::user(errno)),
                 Ok(response) => return Reply::from_response(response),
                 Err(CallFailure::Error(error)) => return Err(error),
@@ -212,7 +230,7 @@ impl Calls {
                 tracing::error!("{}", error.detail);
             }
         });
-        let session = ClientSession::new(opened?);
+        let session = ClientSession::new(opened?, &connection.state);
         older_shards.into_iter().for_each(|(shard, _)| _ = session.start_asking(shard));
         if let Some(file) = file {
             file.write(session.id);
@@ -243,7 +261,8 @@ impl Calls {
     /// Ends the session that the file names, and records all further sessions there.
     pub(crate) async fn use_session_file(&self, path: &Path) {
         let (file, previous) = SessionFile::open(path);
-        if let Some(previous) = previous {
+        let continued = self.connection.sessions.live().map(|session| session.id);
+        if let Some(previous) = previous.filter(|previous| Some(*previous) != continued) {
             self.close_at_shards(previous, Instant::now() + CLOSE_TIME_MAX, |_| true).await;
         }
         *self.connection.session_file.lock() = Some(file);

@@ -5,7 +5,7 @@
 mod followers;
 pub(crate) mod node_poll;
 
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
@@ -16,17 +16,19 @@ use parking_lot::Mutex;
 
 use self::followers::Followers;
 use self::node_poll::NodePollers;
+use crate::change_record::{ChangeProgress, ChangeRecord};
 use crate::cluster_choice;
 use crate::copies::CopyTable;
 use crate::fragments::FragmentMaps;
 use crate::held_back::HeldBackCalls;
 use crate::leases::HeldLeases;
+use crate::mount_state::MountState;
 use crate::previous_session::SessionFile;
 use crate::project_presence::ProjectPresence;
 use crate::recall_handler::RegisteredHandler;
 use crate::retry::{self, CallFailure, RetryPolicy};
 use crate::router::{Router, SlotsByShard};
-use crate::session::CurrentSession;
+use crate::session::{ClientSession, CurrentSession, PendingOp};
 use crate::snapshot_inodes::SnapshotInodes;
 
 /// The slot that routes a request to shard 0.
@@ -56,11 +58,28 @@ pub(crate) struct ClusterConnection {
     pub(crate) projects: ProjectPresence,
     pub(crate) fragments: FragmentMaps,
     pub(crate) snapshots: SnapshotInodes,
+    pub(crate) state: MountState,
+    /// The session of the predecessor, if this process continues it.
+    pub(crate) inherited_session: OnceLock<Arc<ClientSession>>,
+    pub(crate) unfinished_changes: Mutex<Vec<UnfinishedChange>>,
+}
+
+/// A change of the predecessor, until the take-over has found its outcome.
+pub(crate) struct UnfinishedChange {
+    pub(crate) record: Arc<ChangeRecord>,
+    pub(crate) progress: ChangeProgress,
+    /// Keeps the stored reply of a change that was sent.
+    pub(crate) op: Option<PendingOp>,
 }
 
 impl ClusterConnection {
     /// Fetches the shard map from the comma-separated `addresses`.
-    pub(crate) async fn open(pool: Pool, addresses: &str, policy: RetryPolicy) -> Result<ClusterConnection, FsError> {
+    pub(crate) async fn open(
+        pool: Pool,
+        addresses: &str,
+        policy: RetryPolicy,
+        state: MountState,
+    ) -> Result<ClusterConnection, FsError> {
         let mut connection = ClusterConnection {
             router: Router::new(addresses.split(','), pool),
             policy,
@@ -77,7 +96,10 @@ impl ClusterConnection {
             recall_handler: RegisteredHandler::default(),
             projects: ProjectPresence::default(),
             fragments: FragmentMaps::default(),
-            snapshots: SnapshotInodes::default(),
+            snapshots: SnapshotInodes::inherit(&state)?,
+            state,
+            inherited_session: OnceLock::new(),
+            unfinished_changes: Mutex::default(),
         };
         let deadline = Instant::now() + policy.deadline.min(CONNECT_TIME_MAX);
         let map = connection.call(ROOT_SLOT, ReadShardMap, deadline).await?;

@@ -50,6 +50,12 @@ impl OwnHoldings {
         self.has_declared = false;
     }
 
+    /// The shards may have any declaration of a predecessor, with a number below `first_number`.
+    pub(crate) fn continue_session(&mut self, first_number: u64) {
+        self.number = first_number;
+        self.has_declared = true;
+    }
+
     pub(crate) fn note_joined(&mut self, shard: ShardId) {
         let recorded = if self.has_declared { None } else { Some(Holdings::ANY) };
         let certain = recorded.map_or(SlotMask::NONE, Holdings::leased_slots);

@@ -5,6 +5,8 @@
 mod avoided_servers;
 mod boot_clock;
 mod calls;
+#[doc(hidden)]
+pub mod change_record;
 pub mod clock;
 mod cluster_choice;
 mod connection;
@@ -15,6 +17,8 @@ mod holdings;
 mod leases;
 mod link_rounds;
 pub mod meta;
+#[doc(hidden)]
+pub mod mount_state;
 mod previous_session;
 mod project_presence;
 mod recall_handler;

@@ -23,6 +23,7 @@ mod projects;
 mod remove;
 mod scan;
 mod snapshots;
+mod take_over;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -42,6 +43,7 @@ use pando_types::{
 
 use crate::calls::Calls;
 use crate::connection::ClusterConnection;
+use crate::mount_state::MountState;
 use crate::retry::RetryPolicy;
 use crate::snapshot_inodes::is_snapshot_inode;
 
@@ -71,16 +73,14 @@ impl Meta {
 
     /// Like [`Meta::connect`], using the connections of `pool`.
     pub fn connect_by(pool: Pool, address: &str, policy: RetryPolicy) -> BoxFuture<'_, Result<Meta, FsError>> {
-        Box::pin(async move {
-            let connection = Arc::new(ClusterConnection::open(pool, address, policy).await?);
-            Ok(Meta { calls: Calls { connection, user: None, is_given_up: None } })
-        })
+        Meta::connect_with_state(pool, address, policy, MountState::default())
     }
 
     /// The same connection, whose reads and changes tell the servers that `user` asks. This does
     /// not check file permissions.
     pub fn as_user(&self, user: User) -> Meta {
-        Meta { calls: Calls { connection: self.calls.connection.clone(), user: Some(user), is_given_up: None } }
+        let connection = self.calls.connection.clone();
+        Meta { calls: Calls { connection, user: Some(user), is_given_up: None, record: None } }
     }
 
     /// The same handle, whose changes fail with EINTR and without effect if a server holds them

@@ -7,21 +7,24 @@
 //! most [`SESSION_WINDOW_OPS`], which bounds the replies that a server stores. A session that any
 //! shard found stale is never used again, so no shard registers it a second time.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use pando_types::limits::SESSION_WINDOW_OPS;
 use pando_types::{FsError, OpId, SegmentId, SessionId, ShardId, SlotId};
 use parking_lot::{Mutex, RwLock};
+use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
+
+use crate::mount_state::{MountState, Saved, StateKind, StateRecord};
 
 /// The client's side of one session.
 pub(crate) struct ClientSession {
     pub(crate) id: SessionId,
     /// The shards that know the session.
-    joined: RwLock<BTreeSet<ShardId>>,
+    joined: RwLock<BTreeMap<ShardId, StateRecord>>,
     /// The shards for which a recall loop runs.
     polled: Mutex<BTreeSet<ShardId>>,
     /// The shards that have been asked whether they know the session, or that are older than it.
@@ -30,12 +33,39 @@ pub(crate) struct ClientSession {
     /// Notified when the window has room again.
     freed: Notify,
     ended: AtomicBool,
-    segments: AtomicU64,
+    /// A poll would confirm recalls and report open files, which a take-over must restore first.
+    holds_polls: AtomicBool,
+    state: MountState,
 }
 
+#[derive(Serialize, Deserialize)]
+struct SavedSession {
+    id: SessionId,
+    next_op: u64,
+    segments: u64,
+}
+
+impl Saved for SavedSession {
+    const KIND: StateKind = StateKind::Session;
+}
+
+#[derive(Serialize, Deserialize)]
+struct JoinedShard {
+    session: SessionId,
+    shard: ShardId,
+}
+
+impl Saved for JoinedShard {
+    const KIND: StateKind = StateKind::JoinedShard;
+}
+
+#[derive(Default)]
 struct Window {
     next: u64,
     in_progress: BTreeSet<u64>,
+    /// The number of segment ids so far.
+    segments: u64,
+    record: StateRecord,
 }
 
 impl Window {
@@ -53,21 +83,54 @@ pub(crate) struct PendingOp {
 
 impl ClientSession {
     /// A session that shard 0 has just opened.
-    pub(crate) fn new(id: SessionId) -> Arc<ClientSession> {
-        let window = Mutex::new(Window { next: 1, in_progress: BTreeSet::new() });
-        let (ended, segments) = (AtomicBool::new(false), AtomicU64::new(0));
-        let joined = RwLock::new(BTreeSet::from([ShardId(0)]));
-        let polled = Mutex::default();
+    pub(crate) fn new(id: SessionId, state: &MountState) -> Arc<ClientSession> {
+        let session = ClientSession::with_window(id, state, Window { next: 1, ..Window::default() });
+        session.save(&mut session.lock());
+        session
+    }
+
+    fn with_window(id: SessionId, state: &MountState, window: Window) -> Arc<ClientSession> {
         Arc::new(ClientSession {
             id,
-            joined,
-            polled,
+            joined: RwLock::new(BTreeMap::from([(ShardId(0), StateRecord::default())])),
+            polled: Mutex::default(),
             asked: Mutex::default(),
-            window,
+            window: Mutex::new(window),
             freed: Notify::new(),
-            ended,
-            segments,
+            ended: AtomicBool::new(false),
+            holds_polls: AtomicBool::new(false),
+            state: state.clone(),
         })
+    }
+
+    /// The last session of the predecessor. No shard is polled before [`Self::allow_polls`].
+    pub(crate) fn inherit(state: &MountState) -> Result<Option<Arc<ClientSession>>, FsError> {
+        let shards = state.inherit::<JoinedShard>()?;
+        let newest = state.inherit::<SavedSession>()?.into_iter().max_by_key(|(saved, _)| saved.id);
+        let Some((saved, record)) = newest else { return Ok(None) };
+        let window = Window { next: saved.next_op, in_progress: BTreeSet::new(), segments: saved.segments, record };
+        let session = ClientSession::with_window(saved.id, state, window);
+        session.holds_polls.store(true, Ordering::Release);
+        let own = shards.into_iter().filter(|(joined, _)| joined.session == saved.id);
+        session.joined.write().extend(own.map(|(joined, record)| (joined.shard, record)));
+        Ok(Some(session))
+    }
+
+    /// Continues an operation of the predecessor, if it belongs to this session.
+    pub(crate) fn resume_op(self: &Arc<Self>, op: OpId) -> Option<PendingOp> {
+        if op.session != self.id {
+            return None;
+        }
+        self.lock().in_progress.insert(op.sequence);
+        Some(PendingOp { session: self.clone(), sequence: op.sequence })
+    }
+
+    /// Call it before a new id is used: a second segment with one id would overwrite the first.
+    fn save(&self, window: &mut Window) {
+        if !self.has_ended() {
+            let saved = SavedSession { id: self.id, next_op: window.next, segments: window.segments };
+            self.state.save(&mut window.record, || saved);
+        }
     }
 
     /// Takes the next op id; waits, until `deadline` at most, while the window is full.
@@ -94,25 +157,38 @@ impl ClientSession {
         }
         window.next += 1;
         window.in_progress.insert(sequence);
+        self.save(&mut window);
         Some(PendingOp { session: self.clone(), sequence })
     }
 
     /// Allocates a unique id for a segment of files in this slot.
     pub(crate) fn segment_id(&self, slot: SlotId) -> SegmentId {
-        SegmentId::new(self.id, slot, self.segments.fetch_add(1, Ordering::Relaxed) + 1)
+        let mut window = self.lock();
+        window.segments += 1;
+        self.save(&mut window);
+        SegmentId::new(self.id, slot, window.segments)
     }
 
     pub(crate) fn has_joined(&self, shard: ShardId) -> bool {
-        self.joined.read().contains(&shard)
+        self.joined.read().contains_key(&shard)
     }
 
     pub(crate) fn mark_joined(&self, shard: ShardId) {
-        self.joined.write().insert(shard);
+        let save = || self.state.add(|| JoinedShard { session: self.id, shard });
+        self.joined.write().entry(shard).or_insert_with(save);
+    }
+
+    pub(crate) fn joined_shards(&self) -> Vec<ShardId> {
+        self.joined.read().keys().copied().collect()
+    }
+
+    pub(crate) fn allow_polls(&self) {
+        self.holds_polls.store(false, Ordering::Release);
     }
 
     /// Returns true if the session lives and the shard has no recall loop. The caller starts one.
     pub(crate) fn start_polling(&self, shard: ShardId) -> bool {
-        !self.has_ended() && self.polled.lock().insert(shard)
+        !self.has_ended() && !self.holds_polls.load(Ordering::Acquire) && self.polled.lock().insert(shard)
     }
 
     pub(crate) fn stop_polling(&self, shard: ShardId) {
@@ -131,6 +207,7 @@ impl ClientSession {
     /// Marks the session as ended, so that the next change opens a new one.
     pub(crate) fn end(&self) {
         self.ended.store(true, Ordering::Release);
+        self.lock().record.remove();
     }
 
     pub(crate) fn has_ended(&self) -> bool {
@@ -199,9 +276,27 @@ mod tests {
     use super::*;
     use std::time::Duration;
 
+    #[test]
+    fn successor_reuses_no_id_and_acknowledges_no_op_that_it_resumes() {
+        let state = MountState::create().unwrap();
+        let session = ClientSession::new(SessionId(4), &state);
+        let op = session.try_begin().unwrap();
+        let segment = session.segment_id(SlotId(0));
+        session.mark_joined(ShardId(3));
+
+        let next = MountState::open(state.file().unwrap().try_clone().unwrap()).unwrap();
+        let version = crate::mount_state::VERSION;
+        assert_eq!(pando_types::codec::encode(version, &next.peek::<SavedSession>().unwrap()[0]), version.golden);
+        let continued = ClientSession::inherit(&next).unwrap().unwrap();
+        let _resumed = continued.resume_op(op.id()).unwrap();
+        let later = continued.try_begin().unwrap();
+        assert_eq!((later.id().sequence, later.acked()), (2, 1));
+        assert!(continued.segment_id(SlotId(0)) > segment && continued.has_joined(ShardId(3)));
+    }
+
     #[tokio::test]
     async fn acked_is_the_oldest_in_progress() {
-        let session = ClientSession::new(SessionId(4));
+        let session = ClientSession::new(SessionId(4), &MountState::default());
         let deadline = Instant::now() + Duration::from_secs(5);
         let first = session.begin(deadline).await.unwrap();
         let second = session.begin(deadline).await.unwrap();
@@ -214,7 +309,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_window_is_never_exceeded() {
-        let session = ClientSession::new(SessionId(4));
+        let session = ClientSession::new(SessionId(4), &MountState::default());
         let soon = Instant::now() + Duration::from_millis(20);
         let mut ops = Vec::new();
         for _ in 0..SESSION_WINDOW_OPS {
@@ -235,7 +330,7 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn every_waiter_gets_an_op_id() {
-        let session = ClientSession::new(SessionId(4));
+        let session = ClientSession::new(SessionId(4), &MountState::default());
         let deadline = Instant::now() + Duration::from_secs(20);
         let operations = (0..5 * SESSION_WINDOW_OPS).map(|n| {
             let session = session.clone();

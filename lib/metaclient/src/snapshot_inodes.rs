@@ -13,7 +13,9 @@ use pando_types::fragments::Fragments;
 use pando_types::request::{Content, DirectoryEntry, DirectoryPage, InodeRef, Located, Partial, Response};
 use pando_types::{Attr, Errno, FileName, FsError, InodeId, Snapshot};
 use parking_lot::RwLock;
+use serde::{Deserialize, Serialize};
 
+use crate::mount_state::{MountState, Saved, StateKind, StateRecord};
 use crate::snapshot_access::SnapshotAncestor;
 
 /// The name of the virtual directory that lists a directory's snapshots.
@@ -38,6 +40,17 @@ struct SnapshotTable {
     all: Vec<VisitedSnapshot>,
     /// Where the search for a reusable index continues, so that the oldest is reused first.
     next: usize,
+    state: MountState,
+}
+
+#[derive(Serialize, Deserialize)]
+struct SavedSnapshot {
+    position: usize,
+    snapshot: Snapshot,
+}
+
+impl Saved for SavedSnapshot {
+    const KIND: StateKind = StateKind::Snapshot;
 }
 
 pub(crate) struct VisitedSnapshot {
@@ -50,11 +63,12 @@ pub(crate) struct VisitedSnapshot {
     /// Its name and the time of that lookup, if it was made of this very directory. No other
     /// snapshot can hide such a name.
     pub(crate) own_name: Option<(FileName, Instant)>,
+    record: StateRecord,
 }
 
 impl VisitedSnapshot {
-    fn new(snapshot: Snapshot) -> VisitedSnapshot {
-        VisitedSnapshot { snapshot, references: 0, ancestors: None, own_name: None }
+    fn new(snapshot: Snapshot, record: StateRecord) -> VisitedSnapshot {
+        VisitedSnapshot { snapshot, references: 0, ancestors: None, own_name: None, record }
     }
 }
 
@@ -101,6 +115,17 @@ fn server_inode(inode: InodeId) -> InodeId {
 }
 
 impl SnapshotInodes {
+    /// The table of the predecessor, if there is one. The front end reports its references again.
+    pub(crate) fn inherit(state: &MountState) -> Result<SnapshotInodes, FsError> {
+        let mut saved = state.inherit::<SavedSnapshot>()?;
+        saved.sort_by_key(|(saved, _)| saved.position);
+        if !saved.iter().map(|(saved, _)| saved.position).eq(0..saved.len()) {
+            return Err(FsError::bug("the saved table of snapshots has a gap"));
+        }
+        let all = saved.into_iter().map(|(saved, record)| VisitedSnapshot::new(saved.snapshot, record)).collect();
+        Ok(SnapshotInodes(RwLock::new(SnapshotTable { all, next: 0, state: state.clone() })))
+    }
+
     /// The index of a snapshot, and whether it was just taken over from another snapshot. ENFILE if
     /// all indexes are referenced.
     pub(crate) fn assign_index(&self, snapshot: Snapshot) -> Result<(u64, bool), FsError> {
@@ -116,12 +141,15 @@ impl SnapshotInodes {
         }
         let count = table.all.len();
         if count + 1 < 1 << INDEX_BITS {
-            table.all.push(VisitedSnapshot::new(snapshot));
+            let record = table.state.add(|| SavedSnapshot { position: count, snapshot });
+            table.all.push(VisitedSnapshot::new(snapshot, record));
             return Ok((count as u64 + 1, false));
         }
         let free = (0..count).map(|n| (table.next + n) % count).find(|at| table.all[*at].references == 0);
         let free = free.ok_or_else(|| FsError::user(Errno::ENFILE))?;
-        table.all[free] = VisitedSnapshot::new(snapshot);
+        let mut record = std::mem::take(&mut table.all[free].record);
+        table.state.save(&mut record, || SavedSnapshot { position: free, snapshot });
+        table.all[free] = VisitedSnapshot::new(snapshot, record);
         table.next = free + 1;
         Ok((free as u64 + 1, true))
     }

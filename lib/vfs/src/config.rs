@@ -1,6 +1,7 @@
 //! The settings of a mount, and the properties of the kernel that it serves.
 
 use pando_types::InodeId;
+use serde::{Deserialize, Serialize};
 
 /// The settings that are fixed before mounting.
 #[derive(Debug, Clone)]
@@ -32,7 +33,7 @@ pub struct Squash {
 }
 
 /// The optional features of a kernel. The file system has a fallback for each.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KernelFeatures {
     /// The kernel can read local copies directly.
     pub passthrough: bool,
@@ -42,9 +43,11 @@ pub struct KernelFeatures {
     pub expire_only: bool,
     /// The kernel forgets idle inodes on request.
     pub prune: bool,
+    /// The kernel sends unanswered requests again on request.
+    pub resend: bool,
 }
 
 impl KernelFeatures {
     pub const ALL: KernelFeatures =
-        KernelFeatures { passthrough: true, direct_io_mmap: true, expire_only: true, prune: true };
+        KernelFeatures { passthrough: true, direct_io_mmap: true, expire_only: true, prune: true, resend: true };
 }

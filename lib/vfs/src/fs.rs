@@ -11,7 +11,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use dashmap::DashSet;
+use dashmap::{DashMap, DashSet};
+use pando_client::mount_state::StateRecord;
 use pando_client::{Client, HandleId};
 use pando_types::{FsError, InodeId};
 use parking_lot::Mutex;
@@ -27,6 +28,7 @@ use crate::kernel_cache::{KernelCache, KernelNotifier};
 use crate::local_copies::LocalCopies;
 use crate::lock_ledger::LockLedger;
 use crate::page_cache::PageCache;
+use crate::pando_attributes::MountRestarts;
 
 mod attributes;
 mod files;
@@ -39,12 +41,14 @@ mod projects;
 mod read;
 mod recent_attrs;
 mod remove_tree;
+mod repeats;
 mod request;
 mod serve;
 mod setgid;
 mod snapshot_access;
 mod socket_ticket;
 mod squash;
+mod take_over;
 mod ttl;
 mod write_through;
 mod xattr;
@@ -91,32 +95,40 @@ pub struct Vfs {
     ticket_issuer: OnceLock<socket_ticket::TicketIssuer>,
     /// One permit for each read-ahead that may wait for a byte limit.
     limited_read_aheads: tokio::sync::Semaphore,
+    /// What a successor needs of each file handle.
+    handle_records: DashMap<u64, StateRecord>,
+    repeats: repeats::RepeatedRequests,
+    restarts: OnceLock<MountRestarts>,
 }
 
 impl Vfs {
     /// `inspector` is `None` if the callers run on another kernel, such as that of a guest.
     pub fn new(client: Client, config: VfsConfig, inspector: Option<Arc<dyn ThreadInspector>>) -> Arc<Vfs> {
+        let state = client.mount_state().clone();
         Arc::new(Vfs {
             client,
             features: OnceLock::new(),
             fixed_ttl: OnceLock::new(),
             threads: CallingThreads::new(inspector),
-            inodes: Inodes::new(config.root),
-            directories: OpenDirectories::new(),
+            inodes: Inodes::new(config.root, state.clone()),
+            directories: OpenDirectories::new(state.clone()),
             directory_names: Arc::default(),
             snapshot_names: snapshot_access::SnapshotNames::default(),
-            kernel_cache: KernelCache::default(),
+            kernel_cache: KernelCache::new(state.clone()),
             pages: PageCache::default(),
             local_copies: config.passthrough.then(LocalCopies::default),
             appending: DashSet::new(),
             executing_files: ExecutingFiles::default(),
-            ledger: LockLedger::default(),
+            ledger: LockLedger::new(state),
             interrupts: Interrupts::default(),
             abandoned: serve::AbandonedRequests::default(),
             root_timed_out: Mutex::default(),
             read_ahead_bytes: AtomicU64::new(0),
             ticket_issuer: OnceLock::new(),
             limited_read_aheads: tokio::sync::Semaphore::new(crate::limits::LIMITED_READ_AHEADS_MAX),
+            handle_records: DashMap::new(),
+            repeats: repeats::RepeatedRequests::default(),
+            restarts: OnceLock::new(),
             config,
         })
     }
@@ -197,17 +209,24 @@ impl Vfs {
     }
 
     /// Asks the kernel to forget unused inodes if it knows more than `inodes_max`, because each
-    /// takes memory here too. The front end calls this periodically. It blocks until requests in
+    /// takes memory here too. The front end calls this periodically. It waits until requests in
     /// progress end.
-    pub fn prune_idle_inodes(&self, inodes_max: usize) {
-        self.kernel_cache.remove_expired();
-        let excess = self.inodes.excess(inodes_max);
+    pub async fn prune_idle_inodes(self: &Arc<Self>, inodes_max: usize) {
+        let fs = self.clone();
+        let search = tokio::task::spawn_blocking(move || {
+            fs.kernel_cache.remove_expired();
+            fs.inodes.excess(inodes_max)
+        });
+        let excess = search.await.unwrap_or_default();
+        if excess.is_empty() {
+            return;
+        }
         if self.features().prune {
-            return self.kernel_cache.prune(&excess);
+            return self.kernel_cache.prune(excess).await;
         }
         // Directories are skipped: they may be working directories or have mounts below them.
         let closed = excess.into_iter().filter(|inode| !self.client.is_open(*inode));
-        self.kernel_cache.prune_by_name(closed.filter_map(|inode| self.inodes.file_name(inode)));
+        self.kernel_cache.prune_by_name(closed.filter_map(|inode| self.inodes.file_name(inode)).collect()).await;
     }
 
     /// Whether the mount caches the names of directories instead of the kernel.
@@ -222,10 +241,13 @@ impl Vfs {
     }
 
     async fn release_handle(&self, handle: u64) {
-        self.appending.remove(&HandleId(handle));
+        if self.appending.remove(&HandleId(handle)).is_some() {
+            self.repeats.forget_appends(handle);
+        }
         self.executing_files.released(handle);
         self.pages.close(handle);
         self.local_copies.iter().for_each(|local_copies| local_copies.close(handle));
         self.client.release(HandleId(handle)).await;
+        self.handle_records.remove(&handle);
     }
 }

@@ -7,7 +7,7 @@
 //! listing.
 //!
 //! Invariants:
-//! - A handle holds at most one page and [`MARKS_MAX`] names.
+//! - A handle holds at most one page and [`MARKS_MAX`] names, and one more page after a take-over.
 //! - Listed attributes are never older than the request.
 
 use std::sync::Arc;
@@ -15,9 +15,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use dashmap::DashMap;
 use pando_client::Client;
+use pando_client::mount_state::{MountState, Saved, StateKind, StateRecord};
 use pando_types::limits::DIR_ENTRIES_PER_PAGE_MAX;
 use pando_types::request::{DirectoryEntry, DirectoryPage};
 use pando_types::{Attr, FileKind, FileName, FsError, InodeId};
+use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 
 /// The most page beginnings that a handle remembers: enough for a million names. At the limit,
@@ -68,17 +70,47 @@ impl PageSource for Client {
 pub(crate) struct OpenDirectories {
     open: DashMap<u64, Arc<Mutex<OpenDirectory>>>,
     next: AtomicU64,
+    state: MountState,
+}
+
+/// The kernel may continue a listing at any name of the last reply, so all of them are saved.
+#[derive(Serialize, Deserialize)]
+struct SavedListing {
+    handle: u64,
+    inode: InodeId,
+    begin: Mark,
+    names: Vec<FileName>,
+}
+
+impl Saved for SavedListing {
+    const KIND: StateKind = StateKind::DirectoryHandle;
 }
 
 impl OpenDirectories {
-    pub(crate) fn new() -> OpenDirectories {
-        OpenDirectories { open: DashMap::new(), next: AtomicU64::new(1) }
+    pub(crate) fn new(state: MountState) -> OpenDirectories {
+        OpenDirectories { open: DashMap::new(), next: AtomicU64::new(state.first_number() + 1), state }
+    }
+
+    /// Takes the open directories of a predecessor.
+    pub(crate) fn inherit(&self) -> Result<(), FsError> {
+        for (SavedListing { handle, inode, begin, names }, record) in self.state.inherit()? {
+            let mut directory =
+                OpenDirectory { handle, state: self.state.clone(), record, ..OpenDirectory::new(inode) };
+            directory.remember(&begin);
+            directory
+                .marks
+                .extend((begin.index + 1..).zip(names).map(|(index, name)| Mark { index, after: Some(name) }));
+            self.open.insert(handle, Arc::new(Mutex::new(directory)));
+        }
+        Ok(())
     }
 
     /// Opens a directory and returns its handle.
     pub(crate) fn open(&self, inode: InodeId) -> u64 {
         let handle = self.next.fetch_add(1, Ordering::Relaxed);
-        self.open.insert(handle, Arc::new(Mutex::new(OpenDirectory::new(inode))));
+        let mut directory = OpenDirectory { handle, state: self.state.clone(), ..OpenDirectory::new(inode) };
+        directory.save(0, 0);
+        self.open.insert(handle, Arc::new(Mutex::new(directory)));
         handle
     }
 
@@ -97,6 +129,9 @@ pub(crate) struct OpenDirectory {
     page: Page,
     marks: Vec<Mark>,
     plus_entries: usize,
+    handle: u64,
+    state: MountState,
+    record: StateRecord,
 }
 
 /// Consecutive entries.
@@ -111,7 +146,7 @@ struct Page {
 }
 
 /// The entry with number `index` is the first one after the name `after`.
-#[derive(Default, Clone)]
+#[derive(Default, Clone, Serialize, Deserialize)]
 struct Mark {
     index: u64,
     after: Option<FileName>,
@@ -138,7 +173,28 @@ impl Page {
 
 impl OpenDirectory {
     fn new(inode: InodeId) -> OpenDirectory {
-        OpenDirectory { inode, page: Page::default(), marks: vec![Mark::default()], plus_entries: PLUS_ENTRIES_FIRST }
+        OpenDirectory {
+            inode,
+            page: Page::default(),
+            marks: vec![Mark::default()],
+            plus_entries: PLUS_ENTRIES_FIRST,
+            handle: 0,
+            state: MountState::default(),
+            record: StateRecord::default(),
+        }
+    }
+
+    /// Saves that a reply has `count` entries of the page, from `index` on.
+    fn save(&mut self, index: u64, count: usize) {
+        let Some(begin) = self.page.mark(index) else { return };
+        let entries = self.page.entries.iter().skip((index - self.page.begin.index) as usize).take(count);
+        let names = entries.map(|entry| entry.name.clone());
+        self.state.save(&mut self.record, || SavedListing {
+            handle: self.handle,
+            inode: self.inode,
+            begin,
+            names: names.collect(),
+        });
     }
 
     /// Passes at most one page of entries from `offset` on to `emit`, which returns true when it is
@@ -173,6 +229,7 @@ impl OpenDirectory {
 
     fn emit_page(&mut self, index: u64, plus: bool, emit: &mut impl FnMut(ListedEntry<'_>) -> bool) {
         let skip = index.saturating_sub(self.page.begin.index) as usize;
+        let mut count = 0;
         for (at, entry) in self.page.entries.iter().enumerate().skip(skip) {
             let next = self.page.begin.index + at as u64 + 1 + DOTS;
             let (inode, kind, name) = (entry.inode, entry.kind, entry.name.as_bytes());
@@ -182,7 +239,9 @@ impl OpenDirectory {
                 }
                 break;
             }
+            count += 1;
         }
+        self.save(index, count);
         for entry in &mut self.page.entries {
             entry.attr = None;
         }

@@ -10,8 +10,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use dashmap::DashMap;
 use pando_client::Moment;
+use pando_client::mount_state::{MountState, Saved, StateKind, StateRecord};
 use pando_types::attr::MODE_SETGID;
-use pando_types::{Attr, FileKind, FileName, InodeId, Timestamp, XattrName};
+use pando_types::{Attr, FileKind, FileName, FsError, InodeId, Timestamp, XattrName};
+use serde::{Deserialize, Serialize};
 
 use crate::calling_thread::ThreadId;
 
@@ -28,6 +30,24 @@ pub(crate) struct Inodes {
     prune_cursor: AtomicUsize,
     /// The directory that is mounted.
     pub(crate) root: InodeId,
+    state: MountState,
+}
+
+#[derive(Serialize, Deserialize)]
+struct SavedInode {
+    inode: InodeId,
+    lookups: u64,
+    parent: Option<InodeId>,
+    directory: Option<Box<Directory>>,
+}
+
+impl Saved for SavedInode {
+    const KIND: StateKind = StateKind::Inode;
+}
+
+/// The inodes that the kernel has learned from earlier processes of the mount.
+pub fn inherited_inodes(state: &MountState) -> Result<impl Iterator<Item = InodeId>, FsError> {
+    Ok(state.peek::<SavedInode>()?.into_iter().map(|saved| saved.inode))
 }
 
 struct KernelInode {
@@ -53,9 +73,11 @@ struct KernelInode {
     /// The threads that were sent cacheable attributes since `changed`.
     recipients: Recipients,
     directory: Option<Box<Directory>>,
+    saved: StateRecord,
 }
 
 /// The part of a record that only directories have.
+#[derive(Clone, Serialize, Deserialize)]
 struct Directory {
     /// The attributes last sent. A removed directory needs them while it is open or is a working
     /// directory.
@@ -111,7 +133,18 @@ impl KernelInode {
             changed: Moment::FIRST,
             recipients: Recipients::Nobody,
             directory: None,
+            saved: StateRecord::default(),
         }
+    }
+
+    fn save(&mut self, state: &MountState, inode: InodeId) {
+        let parent = self.summary.parent.map(|(parent, _)| parent);
+        state.save(&mut self.saved, || SavedInode {
+            inode,
+            lookups: self.lookups,
+            parent,
+            directory: self.directory.clone(),
+        });
     }
 
     fn note(&mut self, attr: &Attr) {
@@ -137,10 +170,22 @@ impl KernelInode {
 
 impl Inodes {
     /// A table with the root, which the kernel knows without having looked it up.
-    pub(crate) fn new(root: InodeId) -> Inodes {
+    pub(crate) fn new(root: InodeId, state: MountState) -> Inodes {
         let table = DashMap::new();
         table.insert(root, KernelInode::new(1));
-        Inodes { table, file_names: OnceLock::new(), prune_cursor: AtomicUsize::new(0), root }
+        Inodes { table, file_names: OnceLock::new(), prune_cursor: AtomicUsize::new(0), root, state }
+    }
+
+    /// Takes the inodes of a predecessor, and passes each to `found`. No lease covers them.
+    pub(crate) fn inherit(&self, found: impl Fn(InodeId)) -> Result<(), FsError> {
+        for (SavedInode { inode, lookups, parent, directory }, saved) in self.state.inherit()? {
+            let kind = if directory.is_some() { FileKind::Directory } else { FileKind::File };
+            let parent = parent.map(|parent| (parent, Moment::FIRST));
+            let summary = InodeSummary { kind, nlink: 0, setgid: None, parent };
+            self.table.insert(inode, KernelInode { summary, directory, saved, ..KernelInode::new(lookups) });
+            found(inode);
+        }
+        Ok(())
     }
 
     /// Counts a lookup before its reply is sent. `dentry` is (parent, name), or `None` for `.` and
@@ -154,6 +199,7 @@ impl Inodes {
             self.note_name(attr.inode, &record, name);
             record.set_dentry(parent, name, since);
         }
+        record.save(&self.state, attr.inode);
         record.lookups == 1
     }
 
@@ -236,6 +282,7 @@ impl Inodes {
         if let Some(mut record) = self.table.get_mut(&inode) {
             self.note_name(inode, &record, name);
             record.set_dentry(parent, name, since);
+            record.save(&self.state, inode);
         }
     }
 
@@ -244,6 +291,7 @@ impl Inodes {
         if let Some(mut record) = self.table.get_mut(&inode).filter(|record| record.summary.kind != FileKind::Directory)
         {
             record.summary.parent = None;
+            record.save(&self.state, inode);
         }
     }
 
@@ -274,6 +322,9 @@ impl Inodes {
             record.lookups = record.lookups.saturating_sub(lookups);
             if let Some(names) = self.file_names.get().filter(|_| record.lookups == 0) {
                 names.remove(&inode);
+            }
+            if record.lookups > 0 {
+                record.save(&self.state, inode);
             }
             record.lookups == 0
         };
@@ -380,7 +431,7 @@ pub(crate) mod tests {
 
     #[test]
     fn inode_is_recorded_until_every_lookup_is_forgotten() {
-        let inodes = Inodes::new(InodeId::ROOT);
+        let inodes = Inodes::new(InodeId::ROOT, MountState::default());
         let attr = file_attr(7);
         inodes.count_lookup(&attr, None, SINCE);
         inodes.count_lookup(&attr, None, SINCE);
@@ -395,7 +446,7 @@ pub(crate) mod tests {
 
     #[test]
     fn local_change_clears_the_cached_absence_of_xattrs() {
-        let inodes = Inodes::new(InodeId::ROOT);
+        let inodes = Inodes::new(InodeId::ROOT, MountState::default());
         let name = XattrName::new(b"security.capability").unwrap();
         let before = inodes.xattr_changes(InodeId::ROOT);
         inodes.note_xattr_absent(InodeId::ROOT, &name, before, SINCE);
@@ -425,7 +476,7 @@ pub(crate) mod tests {
 
     #[test]
     fn unlink_clears_the_recorded_parent_of_a_file() {
-        let inodes = Inodes::new(InodeId::ROOT);
+        let inodes = Inodes::new(InodeId::ROOT, MountState::default());
         let parent = |inode| inodes.summary(inode).and_then(|summary| summary.parent).map(|(parent, _)| parent);
         let name = FileName::new(b"x").unwrap();
         inodes.count_lookup(&file_attr(7), Some((InodeId::ROOT, &name)), SINCE);

@@ -11,6 +11,7 @@
 //! - A cacheable reply is recorded before it is sent.
 //! - Memory is bounded, and records expire after the kernel's TTL has.
 
+use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -18,9 +19,11 @@ use std::time::{Duration, Instant};
 
 use dashmap::{DashMap, DashSet};
 use pando_client::Keeper;
+use pando_client::mount_state::{MountState, Saved, StateKind, StateRecord};
 use pando_types::limits::LEASE_MS;
-use pando_types::{FileName, InodeId};
+use pando_types::{FileName, FsError, InodeId};
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, oneshot, watch};
 
 use crate::calling_thread::CallingThreads;
@@ -65,6 +68,10 @@ pub trait KernelNotifier: Send + Sync {
     fn forget_name(&self, parent: InodeId, name: &[u8]);
     /// Makes the kernel forget those of the inodes that are unused. May wait for requests.
     fn prune(&self, inodes: &[InodeId]);
+    /// Starts `work` on a thread that may send the notifications that wait.
+    fn spawn_waiting(&self, work: Box<dyn FnOnce() + Send>) {
+        tokio::task::spawn_blocking(work);
+    }
 }
 
 /// The record of the kernel's cached names and attributes. Clones share it.
@@ -82,13 +89,25 @@ struct CacheState {
     kernel: OnceLock<Arc<dyn KernelNotifier>>,
     /// Set if the kernel cannot expire names. These names must then never be dropped.
     directory_names: OnceLock<Arc<DirectoryNames>>,
+    mount_state: MountState,
+}
+
+/// Names in one directory that the kernel may have cached.
+#[derive(Serialize, Deserialize)]
+struct SavedNames {
+    parent: InodeId,
+    names: Vec<Box<[u8]>>,
+}
+
+impl Saved for SavedNames {
+    const KIND: StateKind = StateKind::CachedNames;
 }
 
 type ByDirectory = HashMap<InodeId, Vec<Box<[u8]>>>;
 /// Sends the notification for one (parent, name).
 type NotifyName = fn(&KernelCache, &dyn KernelNotifier, InodeId, &[u8]);
 
-type Names = HashSet<(InodeId, Box<[u8]>)>;
+type Names = HashMap<(InodeId, Box<[u8]>), StateRecord>;
 
 /// The records of one lease: those made since `rotated`, and older ones that the kernel may still
 /// cache.
@@ -138,6 +157,20 @@ impl LeaseRecords {
 }
 
 impl KernelCache {
+    pub(crate) fn new(mount_state: MountState) -> KernelCache {
+        KernelCache(Arc::new(CacheState { mount_state, ..CacheState::default() }))
+    }
+
+    /// Starts to drop the names that the kernel has cached under the leases of a predecessor.
+    pub(crate) fn drop_inherited_names(&self) -> Result<(), FsError> {
+        let mut all = HashSet::new();
+        for (SavedNames { parent, names }, _) in self.0.mount_state.inherit()? {
+            all.extend(names.into_iter().map(|name| (parent, name)));
+        }
+        self.drop_names(all);
+        Ok(())
+    }
+
     /// Sets the notifier, which exists only after mounting. Nothing is cached before.
     pub(crate) fn set_notifier(&self, kernel: Arc<dyn KernelNotifier>, directory_names: Option<Arc<DirectoryNames>>) {
         if let Some(names) = directory_names {
@@ -196,7 +229,12 @@ impl KernelCache {
 
     async fn blocking(&self, notify: impl FnOnce(&dyn KernelNotifier) + Send + 'static) {
         if let Some(kernel) = self.0.kernel.get().cloned() {
-            let _ = tokio::task::spawn_blocking(move || notify(&*kernel)).await;
+            let (done, ended) = oneshot::channel();
+            kernel.clone().spawn_waiting(Box::new(move || {
+                notify(&*kernel);
+                let _ = done.send(());
+            }));
+            let _ = ended.await;
         }
     }
 
@@ -206,23 +244,26 @@ impl KernelCache {
     }
 
     /// Makes the kernel forget those of the inodes that are unused. May wait for requests.
-    pub(crate) fn prune(&self, inodes: &[InodeId]) {
-        if let Some(kernel) = self.0.kernel.get() {
-            inodes.chunks(PRUNE_BATCH_MAX).for_each(|batch| kernel.prune(batch));
-        }
+    pub(crate) async fn prune(&self, inodes: Vec<InodeId>) {
+        self.blocking(move |kernel| inodes.chunks(PRUNE_BATCH_MAX).for_each(|batch| kernel.prune(batch))).await;
     }
 
     /// Prunes on a kernel without `FUSE_NOTIFY_PRUNE`, which forgets an inode with its last name.
-    pub(crate) fn prune_by_name(&self, names: impl Iterator<Item = (InodeId, FileName)>) {
-        if let Some(kernel) = self.0.kernel.get() {
-            names.for_each(|(parent, name)| kernel.forget_name(parent, name.as_bytes()));
-        }
+    pub(crate) async fn prune_by_name(&self, names: Vec<(InodeId, FileName)>) {
+        self.blocking(move |kernel| {
+            names.iter().for_each(|(parent, name)| kernel.forget_name(*parent, name.as_bytes()))
+        })
+        .await;
     }
 
     /// Records a name before it is sent under a lease. Returns false if the kernel must not cache
     /// it.
     pub(crate) fn note_name(&self, lease: InodeId, parent: InodeId, name: &[u8]) -> bool {
-        self.note(lease, |items| items.names.insert((parent, name.into())))
+        self.note(lease, |items| {
+            let Entry::Vacant(entry) = items.names.entry((parent, name.into())) else { return false };
+            entry.insert(self.0.mount_state.add(|| SavedNames { parent, names: vec![name.into()] }));
+            true
+        })
     }
 
     /// Like [`Self::note_name`], for the attributes of an inode.
@@ -276,16 +317,19 @@ impl KernelCache {
         // time.
         let threads = Arc::new(Semaphore::new(THREADS_MAX));
         for (directory, names) in directories {
-            let (cache, kernel, threads) = (self.clone(), kernel.clone(), threads.clone());
+            let cache = self.clone();
+            let threads = threads.clone();
+            let record = self.0.mount_state.add(|| SavedNames { parent: directory, names: names.clone() });
             let directory = Arc::new(ByDirectory::from([(directory, names)]));
             tokio::spawn(async move {
+                let _record = record;
                 let thread = threads.acquire().await;
-                cache.notify_names(&kernel, &directory, KernelCache::expire_name).await;
+                cache.notify_names(&directory, KernelCache::expire_name).await;
                 drop(thread);
                 cache.end_dropping(&directory);
                 tokio::time::sleep(SECOND_DROP_DELAY).await;
                 let _thread = threads.acquire().await;
-                cache.notify_names(&kernel, &directory, KernelCache::expire_name).await;
+                cache.notify_names(&directory, KernelCache::expire_name).await;
             });
         }
     }
@@ -298,7 +342,7 @@ impl KernelCache {
         self.begin_dropping(&kernel, &directories);
         self.0.forgetting.insert(moved);
         tokio::spawn(async move {
-            cache.notify_names(&kernel, &directories, |_, kernel, parent, name| kernel.forget_name(parent, name)).await;
+            cache.notify_names(&directories, |_, kernel, parent, name| kernel.forget_name(parent, name)).await;
             cache.0.forgetting.remove(&moved);
             cache.end_dropping(&directories);
         });
@@ -326,12 +370,13 @@ impl KernelCache {
         }
     }
 
-    async fn notify_names(&self, kernel: &Arc<dyn KernelNotifier>, directories: &Arc<ByDirectory>, notify: NotifyName) {
-        let (cache, kernel, directories) = (self.clone(), kernel.clone(), directories.clone());
-        let dropping = move || {
+    async fn notify_names(&self, directories: &Arc<ByDirectory>, notify: NotifyName) {
+        let cache = self.clone();
+        let directories = directories.clone();
+        let dropping = move |kernel: &dyn KernelNotifier| {
             for (directory, names) in &*directories {
                 for name in names {
-                    notify(&cache, &*kernel, *directory, name);
+                    notify(&cache, kernel, *directory, name);
                     if let Some(dropping) = cache.0.dropping.lock().get(directory) {
                         dropping.progress.send_replace(());
                     }
@@ -339,7 +384,7 @@ impl KernelCache {
             }
         };
         // The notifications block until requests in progress end.
-        let _ = tokio::task::spawn_blocking(dropping).await;
+        self.blocking(dropping).await;
     }
 
     fn end_dropping(&self, directories: &ByDirectory) {
@@ -363,6 +408,8 @@ impl KernelCache {
                 names.extend(items.names);
             }
         }
+        // The old records stay until `drop_names` has saved the names again.
+        let (names, _records): (Vec<_>, Vec<_>) = names.into_iter().unzip();
         self.drop_names(names);
     }
 }

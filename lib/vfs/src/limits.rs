@@ -47,3 +47,8 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Read-aheads that may wait for byte limits. The kernel runs 64 requests in the background, and
 /// other programs need the rest.
 pub(crate) const LIMITED_READ_AHEADS_MAX: usize = 32;
+
+/// A request that was open at the end of this many processes may be what ends them, and gets EIO.
+pub(crate) const REPEATS_MAX: u32 = 5;
+/// After this time the kernel has repeated all requests that a predecessor had not answered.
+pub(crate) const REPEAT_TIME_MAX: Duration = Duration::from_secs(60);

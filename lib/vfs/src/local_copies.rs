@@ -35,6 +35,8 @@ struct CopyTable {
 struct Handles {
     count: usize,
     copy: Option<Arc<LocalCopy>>,
+    /// The kernel reads a copy that a predecessor has given it.
+    has_inherited_copy: bool,
 }
 
 impl LocalCopies {
@@ -57,12 +59,30 @@ impl LocalCopies {
             handles.copy = copy.clone();
         }
         let caching = match (&handles.copy, copy) {
+            _ if handles.has_inherited_copy => Caching::BesideCopy,
             (None, _) => usual.caching,
             (Some(in_use), Some(copy)) if Arc::ptr_eq(in_use, &copy) => Caching::Copy,
             // The file has changed since, or was opened for direct I/O.
             (Some(_), _) => Caching::BesideCopy,
         };
         OpenReply { caching, ..usual }
+    }
+
+    /// Records a handle of a predecessor.
+    pub(crate) fn inherit(&self, inode: InodeId, handle: u64) {
+        let mut state = self.0.lock();
+        state.handles.insert(handle, inode);
+        state.inodes.entry(inode).or_default().count += 1;
+    }
+
+    /// Records that the inherited handles of an inode read a copy.
+    pub fn inherit_copy(&self, inode: InodeId) {
+        self.0.lock().inodes.entry(inode).and_modify(|handles| handles.has_inherited_copy = true);
+    }
+
+    /// Whether the kernel reads a copy of this inode.
+    pub fn has_copy(&self, inode: InodeId) -> bool {
+        self.0.lock().inodes.get(&inode).is_some_and(|handles| handles.copy.is_some() || handles.has_inherited_copy)
     }
 
     /// Records that the kernel has refused an inode's copy at its first open.
@@ -78,7 +98,7 @@ impl LocalCopies {
     }
 
     /// Uses no further copies: the mount was remounted writable, or the kernel has no passthrough.
-    pub(crate) fn stop(&self) {
+    pub fn stop(&self) {
         self.0.lock().is_stopped = true;
     }
 
@@ -87,7 +107,7 @@ impl LocalCopies {
     pub(crate) async fn admit_writer(&self, inode: InodeId) -> Result<(), Errno> {
         self.stop();
         let deadline = Instant::now() + RELEASE_TIME_MAX;
-        while self.copy(inode).is_some() {
+        while self.has_copy(inode) {
             if Instant::now() >= deadline {
                 return Err(Errno::ETXTBSY);
             }

@@ -11,10 +11,12 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
-use pando_types::InodeId;
+use pando_client::mount_state::{MountState, Saved, StateKind, StateRecord};
 use pando_types::file_lock::{Flavour, LAST_BYTE, Lock, LockTable, Owner};
 use pando_types::limits::LOCKS_PER_FILE_MAX;
+use pando_types::{FsError, InodeId};
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use tokio::sync::OwnedMutexGuard;
 
 /// The file locks of this mount, by file, owner and handle.
@@ -26,6 +28,19 @@ struct Accounts {
     by_owner: HashMap<(InodeId, u64), SharedAccount>,
     /// (handle, owner) for each handle through which an owner may have locks.
     by_handle: BTreeSet<(u64, u64)>,
+    state: MountState,
+}
+
+#[derive(Serialize, Deserialize)]
+struct SavedAccount {
+    inode: InodeId,
+    owner: u64,
+    /// Their owner ids are handles.
+    ranges: Vec<Lock>,
+}
+
+impl Saved for SavedAccount {
+    const KIND: StateKind = StateKind::LockAccount;
 }
 
 #[derive(Default)]
@@ -33,6 +48,7 @@ struct SharedAccount {
     /// The owner ids in this table are handles.
     ranges: Arc<tokio::sync::Mutex<LockTable>>,
     handles: BTreeSet<u64>,
+    record: StateRecord,
 }
 
 /// Exclusive access to the record of one owner's locks on one file.
@@ -43,6 +59,22 @@ pub(crate) struct LockAccount<'a> {
 }
 
 impl LockLedger {
+    pub(crate) fn new(state: MountState) -> LockLedger {
+        LockLedger(Mutex::new(Accounts { state, ..Accounts::default() }))
+    }
+
+    /// Takes the accounts of a predecessor. Returns the handles that have locks.
+    pub(crate) fn inherit(&self) -> Result<BTreeSet<u64>, FsError> {
+        let mut accounts = self.0.lock();
+        for (SavedAccount { inode, owner, ranges }, record) in accounts.state.inherit()? {
+            let handles: BTreeSet<u64> = ranges.iter().map(|lock| lock.owner.id).collect();
+            accounts.by_handle.extend(handles.iter().map(|handle| (*handle, owner)));
+            let table = LockTable::of(ranges).ok_or_else(|| FsError::bug("the saved locks of an owner overlap"))?;
+            accounts.by_owner.insert((inode, owner), SharedAccount { ranges: Arc::new(table.into()), handles, record });
+        }
+        Ok(accounts.by_handle.iter().map(|(handle, _)| *handle).collect())
+    }
+
     /// Waits until no other request changes this owner's locks on the file.
     pub(crate) async fn account(&self, inode: InodeId, owner: u64) -> LockAccount<'_> {
         let ranges = self.0.lock().by_owner.entry((inode, owner)).or_default().ranges.clone();
@@ -106,13 +138,20 @@ impl LockAccount<'_> {
 
 impl Drop for LockAccount<'_> {
     fn drop(&mut self) {
-        let mut accounts = self.ledger.0.lock();
+        let accounts = &mut *self.ledger.0.lock();
         // If only the map and this guard refer to the account, no other request waits for it.
         let is_unused = Arc::strong_count(OwnedMutexGuard::mutex(&self.ranges)) == 2;
         if is_unused && self.ranges.is_empty() {
             for handle in accounts.by_owner.remove(&self.key).into_iter().flat_map(|account| account.handles) {
                 accounts.by_handle.remove(&(handle, self.key.1));
             }
+        } else if let Some(account) = accounts.by_owner.get_mut(&self.key) {
+            let (inode, owner) = self.key;
+            accounts.state.save(&mut account.record, || SavedAccount {
+                inode,
+                owner,
+                ranges: self.ranges.locks().to_vec(),
+            });
         }
     }
 }

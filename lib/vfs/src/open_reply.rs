@@ -2,6 +2,8 @@
 //!
 //! Not here: choosing it (`fs/files.rs`, `local_copies.rs`, `page_cache.rs`).
 
+use serde::{Deserialize, Serialize};
+
 /// The reply to an open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OpenReply {
@@ -10,7 +12,7 @@ pub struct OpenReply {
 }
 
 /// How the kernel caches the content of an open file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Caching {
     /// Opened for writing: no pages, parallel writes, flush at close.
     DirectWriter,

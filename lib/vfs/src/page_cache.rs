@@ -167,6 +167,18 @@ impl PageCache {
         reply
     }
 
+    /// Records a readable handle of a predecessor. The kernel may have any page of the file, with
+    /// padding from the size at the open on.
+    pub(crate) fn inherit(&self, inode: InodeId, reply: OpenReply, size_at_open: u64, size: u64) {
+        self.open(inode, size, reply, None);
+        self.with(inode, |file| {
+            file.dropping_open = None;
+            file.has_pages = true;
+            file.is_padded = true;
+            file.padded_from = file.padded_from.min(size_at_open);
+        });
+    }
+
     pub(crate) fn close(&self, handle: u64) {
         let Some((_, inode)) = self.inodes.remove(&handle) else { return };
         self.files.remove_if_mut(&inode, |_, file| {

@@ -13,12 +13,20 @@ use pando_types::{Errno, FsError, InodeId};
 use crate::config::VfsConfig;
 use crate::inodes::Inodes;
 
+/// How often a new process has taken a mount over.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct MountRestarts {
+    pub crashes: u64,
+    pub replacements: u64,
+}
+
 /// The sources of a mount's attributes and metrics.
 pub(crate) struct MountReport<'a> {
     pub(crate) client: &'a Client,
     pub(crate) config: &'a VfsConfig,
     pub(crate) inodes: &'a Inodes,
     pub(crate) read_ahead_bytes: u64,
+    pub(crate) restarts: MountRestarts,
 }
 
 impl MountReport<'_> {
@@ -26,7 +34,7 @@ impl MountReport<'_> {
         let text = match attribute {
             PandoAttribute::Metrics => {
                 let mut page = Page::default();
-                self.add_read_ahead(&mut page);
+                self.add_own_metrics(&mut page);
                 page.text().replace("# EOF\n", "") + &self.client.metrics(self.inodes.len())
             }
             PandoAttribute::Origin => FileOrigin { inode, addresses: self.client.addresses() }.to_string(),
@@ -48,10 +56,12 @@ impl MountReport<'_> {
     /// Adds the series of `pando.metrics` to a scrape, without those of the object store.
     pub(crate) fn add_metrics(&self, page: &mut Page) {
         self.client.add_metrics(page, self.inodes.len());
-        self.add_read_ahead(page);
+        self.add_own_metrics(page);
     }
 
-    fn add_read_ahead(&self, page: &mut Page) {
+    fn add_own_metrics(&self, page: &mut Page) {
         page.number("read_ahead_bytes", "The kernel's read-ahead for newly opened files", self.read_ahead_bytes);
+        page.number("mount_crashes_total", "Restarts of the mount after a crash", self.restarts.crashes);
+        page.number("mount_replacements_total", "Restarts of the mount by --replace", self.restarts.replacements);
     }
 }

@@ -18,6 +18,7 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use pando_types::request::Secret;
 use pando_types::{NodeId, Release, input};
@@ -28,6 +29,9 @@ use super::{last_map, small_file, token_file};
 
 const FORMAT_PART: &str = "FORMAT.part";
 const LOCK: &str = "LOCK";
+/// The worker of `pando up` holds the lock for a moment after its keeper has been killed.
+const RELEASE_TIME_MAX: Duration = Duration::from_secs(1);
+const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const TOKEN: &str = "TOKEN";
 const FOUNDING: &str = "FOUNDING";
 /// `pando up` keeps the data directory and the object store side by side, under these names.
@@ -344,10 +348,16 @@ fn lock(path: &Path) -> Result<File, DataDirError> {
     if let Err(error) = file.set_permissions(fs::Permissions::from_mode(0o600)) {
         tracing::warn!(file = %name.display(), %error, "other users may be able to hold this lock");
     }
-    match file.try_lock() {
-        Ok(()) => Ok(file),
-        Err(TryLockError::WouldBlock) => Err(DataDirError::InUse { path: path.to_path_buf() }),
-        Err(TryLockError::Error(error)) => Err(io_error("lock", &name, error)),
+    let began = Instant::now();
+    loop {
+        match file.try_lock() {
+            Ok(()) => return Ok(file),
+            Err(TryLockError::WouldBlock) if began.elapsed() < RELEASE_TIME_MAX => {
+                std::thread::sleep(RELEASE_POLL_INTERVAL)
+            }
+            Err(TryLockError::WouldBlock) => return Err(DataDirError::InUse { path: path.to_path_buf() }),
+            Err(TryLockError::Error(error)) => return Err(io_error("lock", &name, error)),
+        }
     }
 }
 

@@ -83,7 +83,7 @@ fn running_server_deletes_files_after_its_disk_was_filled() {
     on_small_disk(|pando, disk| {
         let files: Vec<_> = (0..200).map(|n| pando.path(format!("{n:0200}"))).collect();
         files.iter().for_each(|path| drop(File::create(path).unwrap()));
-        fill_under_server(pando.pid().unwrap(), &pando.data().join("meta"), || fill(disk));
+        fill_under_server(sys::worker_of(pando.pid().unwrap()), &pando.data().join("meta"), || fill(disk));
         files.iter().try_for_each(fs::remove_file).unwrap();
         File::open(pando.mount()).unwrap().sync_all().unwrap();
         assert!(pando.log().contains("uses its reserve"), "{}", pando.log());

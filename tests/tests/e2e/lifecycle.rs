@@ -152,6 +152,8 @@ fn dead_mount_point_is_freed() {
     let mut pando = Pando::up();
     fs::write(pando.path("file"), b"kept").unwrap();
     pando.kill();
+    // The worker dies just after its keeper, and aborts a call that comes between the two.
+    assert!(fs::read_dir(pando.mount()).is_err());
     assert_errno(fs::read_dir(pando.mount()), libc::ENOTCONN);
     let output = umount(pando.mount());
     assert!(output.status.success(), "{}", text(&output));

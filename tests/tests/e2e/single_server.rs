@@ -135,8 +135,9 @@ impl SingleServer {
         below(&self.objects())
     }
 
+    /// The process id of a mount's worker.
     pub fn mount_pid(&self, index: usize) -> u32 {
-        self.mounts[index].1.id()
+        sys::worker_of(self.mounts[index].1.id())
     }
 
     pub fn server_pid(&self) -> u32 {
@@ -148,7 +149,11 @@ impl SingleServer {
         fs::read_to_string(self.scratch.path().join(format!("mount-{index}.err"))).unwrap()
     }
 
+    /// Sends a signal to a mount's keeper. A pause and its end go to the worker instead.
     pub fn signal_mount(&self, index: usize, signal: i32) {
+        if [libc::SIGSTOP, libc::SIGCONT].contains(&signal) {
+            return sys::signal(self.mount_pid(index), signal).unwrap();
+        }
         sys::signal(self.mounts[index].1.id(), signal).unwrap();
     }
 

@@ -24,7 +24,7 @@ pub const LAYERS: &[Layer] = &[
             "certificates log systemd",
             "monitor",
             "output",
-            "data_directory limits mount_attribute process runtime",
+            "data_directory keeper_link limits mount_attribute process runtime",
         ],
     },
     Layer {
@@ -70,9 +70,12 @@ pub const LAYERS: &[Layer] = &[
         floors: &[
             "guest",
             "mount",
+            "take_over",
             "adapter mount_point",
-            "features host_memory mount_table passthrough reply warnings",
+            "features gate host_memory mount_table passthrough reply warnings",
+            "unanswered",
             "calling_process convert error fusermount limits mount_options notifier",
+            "waiting_threads",
         ],
     },
     Layer {
@@ -141,8 +144,8 @@ pub const LAYERS: &[Layer] = &[
             "connection",
             "copies report retry",
             "cluster_choice leases recall_handler snapshot_inodes",
-            "boot_clock clock fragments held_back holdings link_rounds previous_session project_presence reply router session snapshot_access",
-            "avoided_servers",
+            "boot_clock change_record clock fragments held_back holdings link_rounds previous_session project_presence reply router session snapshot_access",
+            "avoided_servers mount_state",
         ],
     },
     Layer {

@@ -34,17 +34,19 @@ async fn pruning_offers_different_excess_inodes_each_time() {
         mount.root.mknod(in_root(name), 0).await.unwrap();
     }
     assert_eq!((mount.metric("pando_read_ahead_bytes").await, mount.metric("pando_inodes").await), (0, 5));
-    let pruned = |rounds: usize| {
-        (0..rounds).for_each(|_| mount.fs.prune_idle_inodes(2));
+    let pruned = async |rounds: usize| {
+        for _ in 0..rounds {
+            mount.fs.prune_idle_inodes(2).await;
+        }
         mount.kernel.notifications()
     };
-    assert_eq!(pruned(1).len(), 3, "two inodes may stay");
-    let all: BTreeSet<String> = pruned(4).into_iter().collect();
+    assert_eq!(pruned(1).await.len(), 3, "two inodes may stay");
+    let all: BTreeSet<String> = pruned(4).await.into_iter().collect();
     assert_eq!(all.len(), 4, "the root is never pruned");
     for inode in all.iter().take(3) {
         mount.fs.forget(InodeId(inode.parse().unwrap()), 1);
     }
-    assert!(pruned(5).is_empty());
+    assert!(pruned(5).await.is_empty());
     mount.stop().await;
 }
 

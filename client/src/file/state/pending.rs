@@ -9,12 +9,13 @@
 
 use pando_types::command::{AttrChange, SetTime};
 use pando_types::{Attr, Timestamp};
+use serde::{Deserialize, Serialize};
 
 use crate::permission::without_privileges;
 use crate::range_set::RangeSet;
 
 /// The changes apply in the order of the fields. New bytes apply between `punched` and `grown`.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PendingChange {
     /// Everything from this byte on is dropped.
     pub(crate) cut: Option<u64>,

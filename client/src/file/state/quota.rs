@@ -20,7 +20,7 @@ pub(crate) fn exceeded() -> FsError {
 #[derive(Clone, Copy)]
 pub(super) struct Refusal {
     /// The newest handle at that time.
-    last_handle: HandleId,
+    pub(super) last_handle: HandleId,
     /// The changes included a truncation of the old content to zero.
     was_replacing: bool,
 }

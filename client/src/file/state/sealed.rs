@@ -12,6 +12,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use pando_types::{Extent, SegmentId};
 use parking_lot::{Mutex, MutexGuard};
+use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, watch};
 
 use crate::file::state::dirty::ByteRun;
@@ -33,7 +34,7 @@ pub(crate) enum BlockStatus {
 }
 
 /// Where a block's bytes are stored.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SegmentLocation {
     pub(crate) segment: SegmentId,
     /// Where in the segment's data the block begins.
@@ -91,6 +92,20 @@ impl SealedBlock {
         };
         let status = watch::Sender::new(BlockStatus::Idle);
         Arc::new(SealedBlock { sequence, length, contents: Mutex::new(contents), status, unused })
+    }
+
+    /// A block that a predecessor has stored in a segment of its own.
+    pub(super) fn inherited(sequence: u64, location: SegmentLocation) -> Arc<SealedBlock> {
+        let contents = Contents { memory: None, location: Some(location), commit_sent: false, doubtful_segment: None };
+        let status = watch::Sender::new(BlockStatus::Stored);
+        // The segment is never deleted here, because a failed take-over is repeated.
+        Arc::new(SealedBlock {
+            sequence,
+            length: location.length,
+            contents: Mutex::new(contents),
+            status,
+            unused: None,
+        })
     }
 
     pub(crate) fn status(&self) -> BlockStatus {
@@ -266,7 +281,7 @@ impl SealedMap {
         }
     }
 
-    fn put(&mut self, piece: BlockPiece) {
+    pub(super) fn put(&mut self, piece: BlockPiece) {
         self.remove(piece.offset, piece.end());
         self.0.insert(piece.offset, piece);
     }

@@ -36,6 +36,7 @@ impl Files {
         size: Option<u64>,
         handle: Option<HandleId>,
     ) -> Result<Option<Attr>, FsError> {
+        handle.map_or(Ok(()), |id| self.refuse_broken(id))?;
         let handle = handle.and_then(|id| self.handle(id).ok()).filter(|h| h.mode.write);
         loop {
             // The table stays locked, because a concurrent close would drop the change.

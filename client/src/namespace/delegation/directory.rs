@@ -13,6 +13,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use pando_metaclient::change_record::{ChangeCause, ChangeRecord};
+use pando_metaclient::mount_state::{MountState, StateRecord};
 use pando_metaclient::{BootInstant, Meta, clock};
 use pando_metrics::Wait;
 use pando_types::command::{AttrChange, Create, NewNode, Rename};
@@ -25,6 +27,7 @@ use tokio::sync::{Notify, oneshot};
 
 use super::Delegations;
 use super::lost_changes::{LostChanges, affected_inodes};
+use super::redelivery::{SavedDelegation, UndeliveredChange};
 use super::schedule::DeliverySchedule;
 use super::tree::{DelegatedLookup, DelegatedTree};
 use crate::detached::detached;
@@ -56,9 +59,12 @@ pub(crate) struct HeldDelegation {
     confirmed_ms: AtomicU64,
     lost: Arc<LostChanges>,
     schedule: Arc<DeliverySchedule>,
+    _record: StateRecord,
 }
 
 struct DelegationState {
+    root: InodeId,
+    mount_state: MountState,
     phase: Phase,
     tree: DelegatedTree,
     ids: Range<u64>,
@@ -102,6 +108,7 @@ enum Phase {
 struct PendingChange {
     delivered: Delivered,
     answer: Option<oneshot::Sender<Committed>>,
+    record: StateRecord,
 }
 
 /// The outcome of trying a change locally.
@@ -131,6 +138,8 @@ impl HeldDelegation {
     pub(super) fn adopting(all: &Delegations, root: InodeId, session: SessionId) -> HeldDelegation {
         let begun = BootInstant::now();
         let state = DelegationState {
+            root,
+            mount_state: all.meta.mount_state().clone(),
             phase: Phase::Adopting,
             clock: (Timestamp(0), begun),
             changed_at: Timestamp(0),
@@ -158,6 +167,7 @@ impl HeldDelegation {
             confirmed_ms: AtomicU64::new(0),
             lost: all.lost.clone(),
             schedule: all.schedule.clone(),
+            _record: all.meta.mount_state().add(|| SavedDelegation(root)),
         }
     }
 
@@ -281,8 +291,9 @@ impl HeldDelegation {
         self.lock_if_active()?.tree.page(directory, request)
     }
 
-    /// Creates a name and an inode locally. EEXIST, EMLINK.
-    pub(crate) fn create(&self, create: &Create) -> Result<LocalOutcome<Attr>, Errno> {
+    /// Creates a name and an inode locally. `announce` gets the new id before the change is queued.
+    /// EEXIST, EMLINK.
+    pub(crate) fn create(&self, create: &Create, announce: impl FnOnce(InodeId)) -> Result<LocalOutcome<Attr>, Errno> {
         // The shard spreads the subdirectories of an old directory over its slots.
         if self.is_adopted && matches!(create.node, NewNode::Directory { .. }) {
             return Ok(LocalOutcome::Remote);
@@ -307,6 +318,7 @@ impl HeldDelegation {
         }
         let attr = state.tree.create(&create, inode, now)?;
         state.ids.start += 1;
+        announce(inode);
         state.push(now, LocalChange::Create { create, inode }, None);
         Ok(LocalOutcome::Done(attr))
     }
@@ -434,21 +446,27 @@ impl HeldDelegation {
     /// Sends one batch; the caller holds `sending`. With `ending`, the batch that empties the
     /// outbox also returns the delegation. Returns whether this batch did so.
     async fn send_batch(&self, ending: bool) -> bool {
-        let (batch, last) = {
+        let (mut batch, last, last_number) = {
             let mut state = self.lock();
             let batch = state.take_batch();
             let last = ending && state.outbox.is_empty();
             state.phase = if last { Phase::Returning } else { state.phase };
-            (batch, last)
+            (batch, last, state.change_count - state.outbox.len() as u64)
         };
         if batch.is_empty() && !last {
             return last;
         }
+        // A successor must not find the changes without their delivery, so that is dropped last.
+        let cause = ChangeCause::Delivery { directory: self.root, last_number };
+        let state = self.meta.mount_state();
+        let recording = state.is_enabled().then(|| self.meta.recording(ChangeRecord::new(state, cause)));
+        let _records: Vec<_> = batch.iter_mut().map(|pending| std::mem::take(&mut pending.record)).collect();
         let affected: Vec<_> = batch.iter().map(|pending| affected_inodes(&pending.delivered.change)).collect();
         let (changes, answers): (Vec<_>, Vec<_>) =
             batch.into_iter().map(|pending| (pending.delivered, pending.answer)).unzip();
         let count = changes.len();
-        let result = self.meta.deliver(Delivery { directory: self.root, changes, last }).await;
+        let meta = recording.as_ref().unwrap_or(&self.meta);
+        let result = meta.deliver(Delivery { directory: self.root, changes, last }).await;
         let mut state = self.lock();
         let first = state.answered_count + 1;
         state.answered_count += count as u64;
@@ -574,8 +592,16 @@ impl DelegationState {
     }
 
     fn push(&mut self, time: Timestamp, change: LocalChange, answer: Option<oneshot::Sender<Committed>>) {
-        self.outbox.push_back(PendingChange { delivered: Delivered { time, change }, answer });
         self.change_count += 1;
+        let delivered = Delivered { time, change };
+        let mut record = StateRecord::default();
+        // A commit is not saved: its file has a record until the answer.
+        if answer.is_none() {
+            let saved =
+                || UndeliveredChange { root: self.root, number: self.change_count, delivered: delivered.clone() };
+            self.mount_state.save(&mut record, saved);
+        }
+        self.outbox.push_back(PendingChange { delivered, answer, record });
         self.changed_at = time;
     }
 

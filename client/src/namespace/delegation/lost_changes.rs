@@ -5,9 +5,11 @@
 
 use std::collections::HashMap;
 
+use pando_metaclient::mount_state::{MountState, Saved, StateKind, StateRecord};
 use pando_types::delegation::LocalChange;
 use pando_types::{FsError, InodeId};
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 
 /// The most inodes recorded: several times the size of one outbox. When the table is full, errors
 /// that were reported are dropped. Further losses are only logged.
@@ -27,15 +29,50 @@ struct LostChange {
     error: FsError,
     is_reported: bool,
     is_missing: bool,
+    record: StateRecord,
+}
+
+#[derive(Serialize, Deserialize)]
+struct SavedLostChange {
+    inode: InodeId,
+    error: FsError,
+    is_reported: bool,
+    is_missing: bool,
+}
+
+impl Saved for SavedLostChange {
+    const KIND: StateKind = StateKind::LostChange;
+}
+
+impl LostChange {
+    fn save(&mut self, state: &MountState, inode: InodeId) {
+        let LostChange { is_reported, is_missing, .. } = *self;
+        state.save(&mut self.record, || SavedLostChange { inode, error: self.error.clone(), is_reported, is_missing });
+    }
 }
 
 #[derive(Default)]
-pub(crate) struct LostChanges(Mutex<HashMap<InodeId, LostChange>>);
+pub(crate) struct LostChanges {
+    inodes: Mutex<HashMap<InodeId, LostChange>>,
+    state: MountState,
+}
 
 impl LostChanges {
+    pub(super) fn new(state: MountState) -> LostChanges {
+        LostChanges { inodes: Mutex::default(), state }
+    }
+
+    /// Takes the lost changes of a predecessor.
+    pub(super) fn inherit(&self) -> Result<(), FsError> {
+        for (SavedLostChange { inode, error, is_reported, is_missing }, record) in self.state.inherit()? {
+            self.inodes.lock().insert(inode, LostChange { error, is_reported, is_missing, record });
+        }
+        Ok(())
+    }
+
     /// Records that changes to these inodes are lost.
     pub(super) fn record(&self, inodes: impl IntoIterator<Item = Affected>, error: &FsError) {
-        let mut lost = self.0.lock();
+        let mut lost = self.inodes.lock();
         let mut is_swept = false;
         for affected in inodes {
             if lost.len() >= INODES_MAX && !std::mem::replace(&mut is_swept, true) {
@@ -45,19 +82,26 @@ impl LostChanges {
                 continue;
             }
             let (Affected::Created(inode) | Affected::ParentOfCreated(inode) | Affected::Changed(inode)) = affected;
-            let first = LostChange { error: error.clone(), is_reported: true, is_missing: false };
+            let first = LostChange {
+                error: error.clone(),
+                is_reported: true,
+                is_missing: false,
+                record: StateRecord::default(),
+            };
             let change = lost.entry(inode).or_insert(first);
             change.error = error.clone();
             change.is_reported &= affected == Affected::ParentOfCreated(inode);
             change.is_missing |= affected == Affected::Created(inode);
+            change.save(&self.state, inode);
         }
     }
 
     /// Fails if a change of the inode was lost since the last call, or its create at any time.
     pub(crate) fn report(&self, inode: InodeId) -> Result<(), FsError> {
-        let mut lost = self.0.lock();
+        let mut lost = self.inodes.lock();
         let Some(change) = lost.get_mut(&inode) else { return Ok(()) };
         change.is_reported = true;
+        change.save(&self.state, inode);
         let error = change.error.clone();
         if !change.is_missing {
             lost.remove(&inode);
@@ -66,14 +110,15 @@ impl LostChanges {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.0.lock().is_empty()
+        self.inodes.lock().is_empty()
     }
 
     /// Fails if a loss is not reported yet. The errors stay recorded for their inodes.
     pub(super) fn report_all(&self) -> Result<(), FsError> {
         let mut result = Ok(());
-        for change in self.0.lock().values_mut().filter(|change| !change.is_reported) {
+        for (inode, change) in self.inodes.lock().iter_mut().filter(|(_, change)| !change.is_reported) {
             change.is_reported = true;
+            change.save(&self.state, *inode);
             result = Err(change.error.clone());
         }
         result

@@ -23,7 +23,7 @@ pub(crate) fn mark_joined(connection: &ClusterConnection, session: &ClientSessio
 }
 
 /// Finds the slots that have become idle. Only this makes a later declaration smaller.
-pub(super) fn find_idle_slots(connection: &ClusterConnection) {
+pub(crate) fn find_idle_slots(connection: &ClusterConnection) {
     let open = connection.recall_handler.current().map(|handler| handler.open_inodes()).unwrap_or_default();
     let slots = open.into_iter().filter(|inode| !is_snapshot_inode(*inode)).map(|inode| inode.slot());
     connection.leases.holdings.lock().note_open(slots);

@@ -284,6 +284,11 @@ formats! {
         1, level 1, since (0, 1, 0), ALWAYS, b"c/db/3-4";
     }
 
+    // The shared memory in which a mount's worker leaves its state to the next one.
+    MountState "state of a mount" {
+        1, level 3, since (0, 3, 0), until(0, 4, 0), b"\x01\x04\x02\x01";
+    }
+
     // Connections. Two programs use the newest version of messages that both know.
     Hello "hello" {
         6, level 2, since (0, 2, 0), ALWAYS, b"\x50\x41\x4e\x44\x4f\0\0\x06\x08\x02\x02\0\0\0\x02\0\0";

@@ -38,6 +38,7 @@ pub struct WriteArgs {
 impl KernelRequest {
     /// `flags` are the flags of open(2).
     pub async fn open(&self, inode: InodeId, flags: i32) -> Result<OpenReply, FsError> {
+        self.release_unanswered_handle().await;
         self.require(Need::open(inode, flags)).await?;
         let kill_privileges = self.loses_privileges();
         let mode = OpenMode { kill_privileges, staged: self.is_staged(inode), ..open_mode(flags) };
@@ -66,22 +67,29 @@ impl KernelRequest {
             // mount has appended.
             self.fs.kernel_cache.drop_attributes(inode);
         }
-        Ok(self.open_reply(&opened, mode))
+        Ok(self.open_reply(&opened, mode, flags))
     }
 
     /// Creates and opens a file whose name was absent at the kernel's lookup.
     pub async fn create(&self, mut new: CreateArgs, flags: i32) -> Result<(EntryReply, OpenReply), FsError> {
-        self.check_create(&mut new, FileKind::File).await?;
+        self.release_unanswered_handle().await;
         self.fs.local_copies.iter().for_each(|local_copies| local_copies.stop());
         let since = self.client.moment();
         let mode = OpenMode { truncate: false, staged: self.is_staged(new.parent), ..open_mode(flags) };
+        if let Some(entry) = self.entry_made_earlier(new.parent, &new.name).await?
+            && let Some(attr) = &entry.attr
+        {
+            let opened = Box::pin(self.client.open(attr.inode, mode)).await?;
+            return Ok((entry, self.open_reply(&opened, mode, flags)));
+        }
+        self.check_create(&mut new, FileKind::File).await?;
         let create = self.create_command(&new, NewNode::File)?;
         for _ in 0..CREATE_TRIES {
-            match self.client.create_open(create.clone(), mode).await {
+            match self.recording_client().create_open(create.clone(), mode).await {
                 Ok(opened) => {
                     self.note_changed([new.parent]);
                     let entry = self.entry_reply(new.parent, &create.name, opened.attr.clone(), since);
-                    return Ok((entry, self.open_reply(&opened, mode)));
+                    return Ok((entry, self.open_reply(&opened, mode, flags)));
                 }
                 Err(error) if error.errno == Errno::EEXIST && flags & libc::O_EXCL == 0 => {}
                 Err(error) => return Err(error),
@@ -124,7 +132,7 @@ impl KernelRequest {
             && successors(Some(inode), up).take(DEPTH_MAX).any(|at| self.fs.config.staged.contains(&at))
     }
 
-    fn open_reply(&self, opened: &Opened, mode: OpenMode) -> OpenReply {
+    fn open_reply(&self, opened: &Opened, mode: OpenMode, flags: i32) -> OpenReply {
         let (handle, inode) = (opened.handle, opened.attr.inode);
         if mode.append {
             self.fs.appending.insert(handle);
@@ -147,12 +155,16 @@ impl KernelRequest {
         if let Some(local_copies) = &self.fs.local_copies {
             reply = local_copies.open(inode, reply, || self.client.local_copy(handle));
         }
+        self.save_handle(opened, mode, flags, reply.caching);
         if mode.read { self.fs.pages.open(inode, opened.attr.size, reply, self.thread) } else { reply }
     }
 
     /// Writes without waiting. `None` means that nothing was written and that the front end must
     /// call [`Self::write`].
     pub fn try_write(&self, args: WriteArgs, data: &[u8]) -> Option<Result<u32, FsError>> {
+        if self.is_repeated() || self.is_synchronous {
+            return None;
+        }
         if args.from_page && self.fs.appending.contains(&HandleId(args.handle)) {
             return None;
         }
@@ -165,8 +177,10 @@ impl KernelRequest {
         {
             return None;
         }
+        self.save_append(args, None);
         let result = self.client.try_write(HandleId(args.handle), args.offset, data, self.kills_privileges(args))?;
         if let Ok(written) = result {
+            self.save_append(args, Some(written as u32));
             self.note_extended(args.inode, args.offset + written as u64);
         }
         self.note_changed([args.inode]);
@@ -207,6 +221,9 @@ impl KernelRequest {
         if args.from_page && self.fs.appending.contains(&handle) {
             return self.write_page(args, data).await;
         }
+        if let Some(result) = self.appended_earlier(args, data.len()) {
+            return result;
+        }
         let write = async {
             if !args.from_page {
                 self.fs.abandoned.wait_turn(RequestEffect::Change(args.inode)).await;
@@ -215,6 +232,7 @@ impl KernelRequest {
                 self.clear_setgid_for_change(args.inode).await?;
             }
             self.drop_bypassed_pages(args, data.len()).await;
+            self.save_append(args, None);
             self.client.write(handle, args.offset, data, self.kills_privileges(args)).await
         };
         let written = tokio::select! {
@@ -222,6 +240,7 @@ impl KernelRequest {
             written = write => written?,
             () = cancelled => return Err(Errno::EINTR.into()),
         };
+        self.save_append(args, Some(written as u32));
         self.drop_bypassed_pages(args, written).await;
         let end = args.offset + written as u64;
         match (args.from_page, self.writes_through_pages(args)) {

@@ -64,6 +64,8 @@ impl KernelRequest {
             return Ok(());
         }
         if args.kind != libc::F_UNLCK {
+            // A handle that a crash has broken would lose the lock at once.
+            self.client.handle_attr(HandleId(args.handle))?;
             let taken = self.take_lock(args, args.lock(), wait).await;
             // An interrupted caller may have closed the file before the lock was granted.
             if self.client.handle_attr(HandleId(args.handle)).is_err() {

@@ -77,10 +77,13 @@ impl KernelRequest {
 
     /// Creates an inode without opening it.
     async fn make(&self, mut new: CreateArgs, node: NewNode) -> Result<EntryReply, FsError> {
+        if let Some(entry) = self.entry_made_earlier(new.parent, &new.name).await? {
+            return Ok(entry);
+        }
         self.check_create(&mut new, node.kind()).await?;
         let (since, create) = (self.client.moment(), self.create_command(&new, node)?);
         let (parent, name) = (create.parent, create.name.clone());
-        let attr = self.client.create(create).await?;
+        let attr = self.recording_client().create(create).await?;
         self.snapshot_names_changed(parent);
         self.note_changed([parent]);
         Ok(self.entry_reply(parent, &name, attr, since))
@@ -121,17 +124,23 @@ impl KernelRequest {
     }
 
     pub async fn unlink(&self, parent: InodeId, name: &[u8]) -> Result<(), FsError> {
+        if self.was_removed_earlier(parent, name).await? {
+            return Ok(());
+        }
         self.require(Need::Name(parent, name)).await?;
-        let inode = self.client.unlink(parent, &FileName::new(name)?).await?;
+        let inode = self.recording_client().unlink(parent, &FileName::new(name)?).await?;
         self.fs.inodes.note_unlinked(inode);
         self.note_changed([parent, inode]);
         Ok(())
     }
 
     pub async fn rmdir(&self, parent: InodeId, name: &[u8]) -> Result<(), FsError> {
+        if self.was_removed_earlier(parent, name).await? {
+            return Ok(());
+        }
         self.require(Need::Name(parent, name)).await?;
         let name = FileName::new(name)?;
-        let removed = self.client.rmdir(parent, &name).await;
+        let removed = self.recording_client().rmdir(parent, &name).await;
         self.invalidate_directory_name(parent, &name);
         removed?;
         self.snapshot_names_changed(parent);
@@ -141,6 +150,11 @@ impl KernelRequest {
 
     /// `from` and `to` are (parent, name). `flags` are the flags of renameat2(2).
     pub async fn rename(&self, from: (InodeId, &[u8]), to: (InodeId, &[u8]), flags: u32) -> Result<(), FsError> {
+        if self.was_removed_earlier(from.0, from.1).await? {
+            // The kernel moves its cached names, and no lease covers them.
+            self.fs.kernel_cache.drop_names([from, to].map(|(parent, name)| (parent, name.into())));
+            return Ok(());
+        }
         for need in Need::rename(from, to, flags) {
             self.require(need).await?;
         }
@@ -166,9 +180,12 @@ impl KernelRequest {
     }
 
     pub async fn link(&self, inode: InodeId, parent: InodeId, name: &[u8]) -> Result<EntryReply, FsError> {
+        if let Some(entry) = self.entry_made_earlier(parent, name).await? {
+            return Ok(entry);
+        }
         self.require(Need::Access(parent, CHANGE_NAMES)).await?;
         let (since, name) = (self.client.moment(), FileName::new(name)?);
-        let attr = self.client.link(inode, parent, &name).await?;
+        let attr = self.recording_client().link(inode, parent, &name).await?;
         self.prepare_size(&attr, since).await;
         self.note_changed([parent, inode]);
         Ok(self.entry_reply(parent, &name, attr, since))

@@ -23,7 +23,8 @@ impl Vfs {
 
     pub(super) fn report<'a>(&'a self, client: &'a Client) -> MountReport<'a> {
         let read_ahead_bytes = self.read_ahead_bytes.load(Ordering::Relaxed);
-        MountReport { client, config: &self.config, inodes: &self.inodes, read_ahead_bytes }
+        let restarts = self.restarts.get().copied().unwrap_or_default();
+        MountReport { client, config: &self.config, inodes: &self.inodes, read_ahead_bytes, restarts }
     }
 }
 

@@ -15,7 +15,10 @@ impl KernelRequest {
         let (parent, name) = self.fs.inodes.dentry(directory).ok_or(Errno::ENOTDIR)?;
         let removed = self.client.remove_tree(&self.user_with_groups(), parent, &name, directory).await;
         self.invalidate_directory_name(parent, &name);
-        removed?;
+        match removed {
+            Err(error) if error.errno == Errno::ENOENT && self.is_repeated() => {}
+            removed => removed?,
+        }
         self.note_changed([parent]);
         self.fs.kernel_cache.drop_attributes(parent);
         self.fs.kernel_cache.forget_name(directory, parent, name.as_bytes()).await;

@@ -32,6 +32,8 @@ pub struct KernelRequest {
     /// The kernel has not checked the permissions of `user`.
     pub(super) is_squashed: bool,
     lacks_fsetid: bool,
+    /// The descriptor has `O_SYNC` or `O_DSYNC`.
+    pub(super) is_synchronous: bool,
 }
 
 impl Vfs {
@@ -43,7 +45,16 @@ impl Vfs {
             None => (User::new(uid, gid), false),
         };
         let client = self.client.as_user(user.clone());
-        KernelRequest { fs: self.clone(), client, id, thread, user, is_squashed, lacks_fsetid: false }
+        KernelRequest {
+            fs: self.clone(),
+            client,
+            id,
+            thread,
+            user,
+            is_squashed,
+            lacks_fsetid: false,
+            is_synchronous: false,
+        }
     }
 }
 
@@ -51,6 +62,11 @@ impl KernelRequest {
     /// Records whether the caller lacks `CAP_FSETID`. The kernel reports this only for truncations.
     pub fn lacking_fsetid(self, lacks_fsetid: bool) -> KernelRequest {
         KernelRequest { lacks_fsetid, ..self }
+    }
+
+    /// Records the flags of the descriptor that a write goes through.
+    pub fn with_file_flags(self, flags: i32) -> KernelRequest {
+        KernelRequest { is_synchronous: flags & libc::O_DSYNC != 0, ..self }
     }
 
     /// Whether a change of content clears setuid and setgid.

@@ -105,6 +105,13 @@ impl Vfs {
         mut work: Pin<Box<dyn Future<Output = Result<T, FsError>> + Send>>,
         answer: impl FnOnce(Result<T, FsError>),
     ) {
+        let answer = |result| {
+            answer(result);
+            self.repeats.note_answered(header.id, effect);
+        };
+        if let Err(error) = self.count_repeat(header.id, effect) {
+            return answer(Err(error));
+        }
         let (mut listener, mut has_begun) = (self.interrupts.listener(header.id), false);
         let in_turn = async {
             self.abandoned.wait_turn(effect).await;
@@ -174,7 +181,7 @@ impl KernelRequest {
     /// A client that stops asking for a held-back change once this request is abandoned.
     pub(super) fn client_until_abandoned(&self) -> Client {
         let (fs, id) = (self.fs.clone(), self.id);
-        self.client.until(Arc::new(move || fs.abandoned.effects.contains_key(&id)))
+        self.recording_client().until(Arc::new(move || fs.abandoned.effects.contains_key(&id)))
     }
 
     /// Runs a query that is safe to drop at any await. A signal can end it with EINTR.
@@ -190,6 +197,26 @@ impl KernelRequest {
     /// Writes, waiting if necessary. After EINTR nothing has been written, because programs repeat
     /// such a write and it may be an append.
     pub async fn write(&self, args: WriteArgs, data: &[u8]) -> Result<u32, FsError> {
+        let written = self.buffer_write(args, data).await?;
+        // The kernel sends no fsync after a synchronous write that bypasses its cache.
+        if self.is_synchronous && !args.from_page {
+            Box::pin(self.sync_write(args.handle)).await?;
+        }
+        Ok(written)
+    }
+
+    async fn sync_write(&self, handle: u64) -> Result<(), FsError> {
+        let mut listener = self.fs.interrupts.listener(self.id);
+        // A program would repeat the write, so as for a page only a fatal signal ends the wait.
+        let killed = self.fs.wait_until_abandoned(&mut listener, self.thread, RequestEffect::PageRead);
+        tokio::select! {
+            biased;
+            synced = self.fsync(handle) => synced,
+            () = killed => Err(Errno::EINTR.into()),
+        }
+    }
+
+    async fn buffer_write(&self, args: WriteArgs, data: &[u8]) -> Result<u32, FsError> {
         let mut listener = self.fs.interrupts.listener(self.id);
         self.write_until(
             args,

@@ -97,6 +97,9 @@ impl KernelRequest {
         if name == REMOVE_TREE.as_bytes() {
             return Box::pin(self.remove_tree(inode)).await;
         }
+        if self.earlier_change()?.is_some() {
+            return Ok(());
+        }
         self.require(Need::SetXattr(inode, name)).await?;
         self.clear_setgid_for_xattr(inode, name).await?;
         let name = supported_name(name)?;
@@ -107,7 +110,7 @@ impl KernelRequest {
             _ => return Err(Errno::EINVAL.into()),
         };
         self.fs.inodes.invalidate_xattrs(inode);
-        let result = self.client.setxattr(inode, &name, value, mode).await;
+        let result = self.recording_client().setxattr(inode, &name, value, mode).await;
         self.fs.inodes.invalidate_xattrs(inode);
         self.note_changed([inode]);
         result
@@ -118,13 +121,16 @@ impl KernelRequest {
             self.require(Need::open(inode, libc::O_WRONLY)).await?;
             return self.client.accept_loss(inode);
         }
+        if self.earlier_change()?.is_some() {
+            return Ok(());
+        }
         self.require(Need::SetXattr(inode, name)).await?;
         let name = supported_name(name)?;
         self.fs.inodes.invalidate_xattrs(inode);
         // The kernel removes capabilities at an open with `O_TRUNC`. The client first commits the
         // truncation, which may already remove them.
         let existed = name.as_bytes() == CAPABILITY && self.client.getxattr(inode, &name).await.is_ok();
-        let result = self.client.removexattr(inode, &name).await;
+        let result = self.recording_client().removexattr(inode, &name).await;
         self.fs.inodes.invalidate_xattrs(inode);
         self.note_changed([inode]);
         match result {

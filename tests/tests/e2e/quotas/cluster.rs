@@ -108,7 +108,7 @@ fn killed_mv_into_another_quota_moves_nothing() {
     let mut holder =
         start_ready(command, &pando.folder().join("other.out"), &pando.folder().join("other.err")).unwrap();
     fs::create_dir_all(other.join("tree/below/held/inner")).unwrap();
-    sys::signal(holder.id(), libc::SIGSTOP).unwrap();
+    sys::signal(sys::worker_of(holder.id()), libc::SIGSTOP).unwrap();
     let stopped = Instant::now();
     let mut mv = Command::new("mv").arg(pando.path("tree")).arg(&target).spawn().unwrap();
     let is_moving = || pando.json("quota list")["quotas"].as_array().unwrap().iter().any(|row| row["moving"] == true);
@@ -118,7 +118,7 @@ fn killed_mv_into_another_quota_moves_nothing() {
     let was_in_time = stopped.elapsed() < KILL_TIME_MAX;
     // A change of the directory waits until the mount has ended the abandoned rename.
     fs::create_dir(target.join("after")).unwrap();
-    sys::signal(holder.id(), libc::SIGCONT).unwrap();
+    sys::signal(sys::worker_of(holder.id()), libc::SIGCONT).unwrap();
     sys::signal(holder.id(), libc::SIGTERM).unwrap();
     wait_exit(&mut holder, "the other mount", DEADLINE);
     assert!(pando.path("tree").exists() || !was_in_time);

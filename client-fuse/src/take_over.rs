@@ -1,0 +1,151 @@
+//! Passes a live FUSE connection from one process to the next.
+//!
+//! Not here: keeping the descriptor between the two (the keeper in `cli`), and restoring the file
+//! system (`pando-vfs`). Invariant: a successor uses the features that the first process has agreed
+//! on with the kernel.
+
+use std::fs::File;
+use std::io::{self, Write};
+use std::os::fd::{AsFd, AsRawFd};
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::time::Duration;
+
+use fuser::{Config, Session, SessionACL};
+use nix::errno::Errno;
+use pando_client::StoredFiles;
+use pando_client::mount_state::MountState;
+use pando_client::time_scale::scaled;
+use pando_types::InodeId;
+use pando_vfs::{KERNEL_ROOT, MountRestarts};
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::adapter::Adapter;
+use crate::features::{KernelOffer, Negotiation};
+use crate::gate::ClosedGate;
+use crate::mount_options::LOOP_THREADS;
+use crate::{notifier, unanswered};
+
+/// A hand-over is given up after this time.
+const HAND_OVER_TIME_MAX: Duration = Duration::from_secs(30);
+/// Requests are held back for this long at a time. The successor needs the rest of two seconds.
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// The requests that were held back run for this long before the next pause. It is short, so that
+/// writers add fewer bytes than a pause uploads.
+const RESUME_TIME: Duration = Duration::from_millis(30);
+const QUIET_POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// What the first process of a mount has settled with the kernel.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct KernelConnection {
+    pub(crate) root: InodeId,
+    pub(crate) offer: KernelOffer,
+    pub(crate) negotiation: Negotiation,
+    /// As `major:minor`.
+    pub device_number: Option<String>,
+}
+
+/// A mount whose last process has ended.
+pub struct InheritedMount {
+    pub(crate) connection: KernelConnection,
+    pub(crate) device: File,
+    pub(crate) restarts: MountRestarts,
+    /// The client must connect with this.
+    pub state: MountState,
+}
+
+impl InheritedMount {
+    /// Also drops all attributes that the kernel has cached, which stops every path walk. That
+    /// needs no server, and the leases of the last process end within seconds.
+    pub fn open(
+        connection: KernelConnection,
+        device: File,
+        state: File,
+        restarts: MountRestarts,
+    ) -> io::Result<InheritedMount> {
+        let state = MountState::open(state)?;
+        notifier::drop_attributes(&device, KERNEL_ROOT);
+        for inode in pando_vfs::inherited_inodes(&state).map_err(io::Error::other)? {
+            notifier::drop_attributes(&device, inode.0);
+        }
+        Ok(InheritedMount { connection, device, restarts, state })
+    }
+
+    /// fuser starts a session only with a `FUSE_INIT`, which the kernel sends once. So it gets one
+    /// through a socket, and the device then takes the place of that socket.
+    pub(crate) fn session(&self, adapter: Adapter, config: Config) -> io::Result<Session<Adapter>> {
+        let (mut kernel, socket) = UnixStream::pair()?;
+        kernel.write_all(&self.connection.offer.as_request())?;
+        let session = Session::from_fd(adapter, socket.into(), SessionACL::All, config)?;
+        // SAFETY: the session keeps owning its descriptor, and no thread uses it yet.
+        Errno::result(unsafe { libc::dup3(self.device.as_raw_fd(), session.as_fd().as_raw_fd(), libc::O_CLOEXEC) })?;
+        Ok(session)
+    }
+
+    /// Restores the file system. Afterwards the session must run.
+    pub(crate) async fn restore(&self, adapter: &Adapter) -> io::Result<()> {
+        adapter.fs.take_over(self.restarts).await.map_err(io::Error::other)?;
+        if let Some(local_copies) = adapter.fs.local_copies() {
+            adapter.backings.inherit(local_copies).map_err(io::Error::other)?;
+        }
+        if adapter.gate.kernel_resends() {
+            unanswered::resend(&self.device)?;
+        } else {
+            adapter.gate.save_latest(unanswered::fail(&self.device, &self.state)?);
+        }
+        self.state.finish_take_over();
+        Ok(())
+    }
+}
+
+/// While this lives, the process can be killed, and no program notices. Dropping it serves on.
+pub struct PausedMount {
+    // Dropped first: no write may come while the files count as stored.
+    _files: StoredFiles,
+    _gate: ClosedGate,
+}
+
+/// Stores all written bytes, and holds back the requests that could add more.
+pub(crate) async fn pause(adapter: &Adapter, mountpoint: &Path) -> Result<PausedMount, String> {
+    let client = adapter.fs.client();
+    if !client.mount_state().is_complete() {
+        return Err("the mount's state was too large to be saved".into());
+    }
+    let deadline = Instant::now() + scaled(HAND_OVER_TIME_MAX);
+    let slow_store = "the written bytes are not stored in time";
+    timeout_at(deadline, client.store_buffers()).await.map_err(|_| slow_store)?.map_err(|error| error.detail)?;
+    loop {
+        let pause_end = Instant::now() + PAUSE_MAX;
+        let gate = adapter.gate.close();
+        if !adapter.gate.kernel_resends() {
+            wake_threads(mountpoint);
+        }
+        while !gate.is_quiet() && Instant::now() < pause_end {
+            sleep(QUIET_POLL_INTERVAL).await;
+        }
+        let obstacle = if gate.is_quiet() {
+            match timeout_at(pause_end, client.hand_over()).await {
+                Ok(files) => return Ok(PausedMount { _files: files.map_err(|error| error.detail)?, _gate: gate }),
+                Err(_) => slow_store,
+            }
+        } else if adapter.gate.kernel_resends() {
+            "a call waits for the servers, the store or a limit"
+        } else {
+            "a call waits, perhaps for a file lock, and Linux before 6.9 cannot pass it on"
+        };
+        drop(gate);
+        if Instant::now() >= deadline {
+            return Err(obstacle.into());
+        }
+        sleep(RESUME_TIME).await;
+    }
+}
+
+/// Gives each of fuser's threads a request, after which it stops at the gate.
+fn wake_threads(mountpoint: &Path) {
+    for _ in 0..LOOP_THREADS {
+        let path = mountpoint.to_owned();
+        tokio::task::spawn_blocking(move || nix::sys::statvfs::statvfs(&path).is_ok());
+    }
+}

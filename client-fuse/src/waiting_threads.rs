@@ -1,0 +1,66 @@
+//! The threads for notifications that wait in the kernel. They have their own descriptor table.
+//!
+//! Such a thread may wait for a lock that an unanswered request holds, and SIGKILL does not end it.
+//! With the process's table it would keep every port and folder lock from the successor that must
+//! answer this request.
+//! Invariant: work on these threads uses no descriptor but the FUSE device and tokio's wakers.
+
+use std::fs;
+use std::io;
+use std::os::fd::RawFd;
+use std::sync::mpsc::{self, SyncSender};
+
+use nix::errno::Errno;
+
+/// The work that waits to get its thread, which takes microseconds.
+const QUEUE_MAX: usize = 1024;
+
+type Work = Box<dyn FnOnce() + Send>;
+
+/// The threads end when this is dropped.
+pub(crate) struct WaitingThreads(SyncSender<Work>);
+
+impl WaitingThreads {
+    /// `devices` are the descriptors to which notifications are written.
+    pub(crate) fn start(devices: [RawFd; 2]) -> io::Result<WaitingThreads> {
+        let (sender, queue) = mpsc::sync_channel::<Work>(QUEUE_MAX);
+        let pool = tokio::runtime::Builder::new_current_thread().thread_name("pando-notify").build()?;
+        std::thread::Builder::new().name("pando-notify".into()).spawn(move || {
+            if let Err(error) = leave_descriptor_table(devices) {
+                tracing::error!(%error, "close_range(2) is refused, so this mount may hang after a crash");
+            }
+            // A thread shares the table of the one that starts it.
+            for work in queue {
+                pool.spawn_blocking(work);
+            }
+        })?;
+        Ok(WaitingThreads(sender))
+    }
+
+    pub(crate) fn spawn(&self, work: Work) {
+        // If the threads have ended, the work is dropped, which its caller notices.
+        let _ = self.0.send(work);
+    }
+}
+
+fn leave_descriptor_table(devices: [RawFd; 2]) -> io::Result<()> {
+    let mut kept = Vec::from(devices.map(RawFd::cast_unsigned));
+    for entry in fs::read_dir("/proc/self/fd")?.flatten() {
+        if fs::read_link(entry.path()).is_ok_and(|target| target.as_os_str() == "anon_inode:[eventfd]") {
+            kept.extend(entry.file_name().to_string_lossy().parse::<u32>());
+        }
+    }
+    kept.sort_unstable();
+    let mut first = 0;
+    for descriptor in kept.into_iter().chain([u32::MAX]) {
+        if first < descriptor {
+            // SAFETY: the flag gives this thread a copy of the table first. The owners of the
+            // descriptors run on other threads, and keep them.
+            let closed =
+                unsafe { libc::syscall(libc::SYS_close_range, first, descriptor - 1, libc::CLOSE_RANGE_UNSHARE) };
+            Errno::result(closed)?;
+        }
+        first = descriptor.saturating_add(1);
+    }
+    Ok(())
+}

@@ -1,0 +1,68 @@
+//! The order in which a client takes over from a mount's earlier process, and hands over itself.
+//!
+//! Not here: the steps, which are beside the state that they restore.
+//! Invariant: no shard is polled before the open files and the locks are known again.
+
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use pando_metaclient::change_record::{ChangeCause, ChangeOutcome, ChangeRecord, InheritedChange};
+use pando_metaclient::mount_state::MountState;
+use pando_types::{FsError, Reply};
+
+use super::Client;
+use crate::file::take_over::{InheritedHandle, StoredFiles};
+
+#[doc(hidden)]
+impl Client {
+    pub fn mount_state(&self) -> &MountState {
+        self.meta().mount_state()
+    }
+
+    /// The same client, whose change of a name or of an extended attribute is saved in `record`.
+    pub fn recording(&self, record: Arc<ChangeRecord>) -> Client {
+        Client { namespace: self.namespace.recording(record), shared: self.shared.clone() }
+    }
+
+    /// Whether the predecessor's session, and with it its locks, still existed.
+    pub fn continues_session(&self) -> bool {
+        self.meta().continues_session()
+    }
+
+    /// Opens the predecessor's handles again, and completes its changes. Returns those that
+    /// requests of the kernel have caused. Each call on a handle that cannot go on fails with EIO.
+    pub fn take_over(&self, handles: Vec<InheritedHandle>) -> BoxFuture<'_, Result<Vec<InheritedChange>, FsError>> {
+        Box::pin(async move {
+            let files = &self.shared.files;
+            let inherited_files = files.inherit(handles).await?;
+            self.shared.locks.inherit()?;
+            let redelivery = self.namespace.delegations().begin_redelivery().await?;
+
+            let changes = self.meta().resume_session().await;
+            let is_request = |change: &InheritedChange| matches!(change.record.cause, ChangeCause::Request(_));
+            let (requests, deliveries): (Vec<_>, Vec<_>) = changes.into_iter().partition(is_request);
+            redelivery.finish(deliveries).await;
+            for change in &requests {
+                if let ChangeOutcome::Answered(
+                    Reply::Unlinked { inode, held } | Reply::Renamed { replaced: Some(inode), held, .. },
+                ) = change.outcome
+                {
+                    files.lost_name(inode, held);
+                }
+            }
+            files.reopen(inherited_files).await?;
+            Ok(requests)
+        })
+    }
+
+    /// Uploads the bytes that are written so far, so that [`Client::hand_over`] has little to do.
+    pub fn store_buffers(&self) -> BoxFuture<'_, Result<(), FsError>> {
+        Box::pin(self.shared.files.store_buffers())
+    }
+
+    /// Stores all written bytes, and saves where they are. While the result lives, the process can
+    /// end without a loss. Nothing may be written meanwhile. Safe to cancel.
+    pub fn hand_over(&self) -> BoxFuture<'_, Result<StoredFiles, FsError>> {
+        Box::pin(self.shared.files.hand_over())
+    }
+}

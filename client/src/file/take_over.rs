@@ -1,0 +1,221 @@
+//! Passes open files from one process of a mount to the next.
+//!
+//! Not here: what is saved of a file (`state/uncommitted.rs`).
+//! Invariant: a handle that has lost changes never continues them, because it would leave a hole or
+//! mix old and new bytes. Only appending goes on, and its `fsync` and `close` report the loss.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+use futures::future::try_join_all;
+use futures::stream::{self, StreamExt, TryStreamExt};
+use pando_types::{Attr, ErrorKind, FsError, InodeId};
+use serde::{Deserialize, Serialize};
+use tokio::sync::OwnedMutexGuard;
+
+use crate::file::Files;
+use crate::file::handle::{FileHandle, HandleId, OpenMode};
+use crate::file::losses::{CommittedState, Loss, lost_bytes};
+use crate::file::open_file::{OpenFile, UncommittedFile};
+use crate::file::state::sealed::BlockStatus;
+use crate::file::state::uncommitted::{UncommittedKind, UncommittedSummary};
+use crate::range_set::RangeSet;
+
+/// The files that are opened again at once, well below a connection's limit of requests.
+const REOPENS_PARALLEL_MAX: usize = 128;
+
+/// A handle that an earlier process has opened.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct InheritedHandle {
+    pub id: HandleId,
+    pub inode: InodeId,
+    pub mode: OpenMode,
+    /// Where the front end last saw the file's name.
+    #[serde(skip)]
+    pub directory: Option<InodeId>,
+    /// Every call on it must fail.
+    pub is_broken: bool,
+}
+
+/// What the predecessor has left of one file.
+#[derive(Default)]
+pub(crate) struct InheritedFile {
+    handles: Vec<InheritedHandle>,
+    /// The changes that were not handed over.
+    missing: Option<UncommittedSummary>,
+    last_refused_handle: Option<HandleId>,
+}
+
+impl InheritedFile {
+    fn can_continue(&self, handle: &InheritedHandle) -> bool {
+        if !handle.mode.write {
+            return true;
+        }
+        let is_refused = Some(handle.id) <= self.last_refused_handle && !handle.mode.append;
+        match self.missing.map(|missing| missing.changes) {
+            None | Some(UncommittedKind::Nothing) => !is_refused,
+            Some(UncommittedKind::Appends) => handle.mode.append,
+            Some(UncommittedKind::Other) => false,
+        }
+    }
+}
+
+/// The files whose changes are saved for a successor. Dropping this lets this process go on.
+pub struct StoredFiles {
+    _files: Vec<StoredFile>,
+}
+
+struct StoredFile {
+    file: Arc<OpenFile>,
+    _commit_lock: OwnedMutexGuard<()>,
+}
+
+impl Drop for StoredFile {
+    fn drop(&mut self) {
+        self.file.withdraw_stored_changes();
+    }
+}
+
+impl Files {
+    /// Restores all that needs no server. The files count as open from here on.
+    pub(crate) async fn inherit(
+        &self,
+        handles: Vec<InheritedHandle>,
+    ) -> Result<HashMap<InodeId, InheritedFile>, FsError> {
+        self.losses.inherit()?;
+        let mut files: HashMap<InodeId, InheritedFile> = HashMap::new();
+        for handle in handles {
+            if handle.is_broken {
+                self.broken_handles.insert(handle.id);
+            } else {
+                self.table.enter(handle.inode).await;
+                files.entry(handle.inode).or_default().handles.push(handle);
+            }
+        }
+        for (UncommittedFile { inode, summary, stored }, record) in self.mount_state.inherit()? {
+            let inherited = files.entry(inode).or_default();
+            inherited.last_refused_handle = summary.last_refused_handle;
+            match stored {
+                Some(stored) if !inherited.handles.is_empty() => {
+                    let (file, _) = self.table.file(inode, || self.new_file(stored.attr.clone(), false));
+                    file.inherit(stored, summary.directory, record);
+                }
+                _ => inherited.missing = Some(summary),
+            }
+        }
+        self.inherit_orphans()?;
+        Ok(files)
+    }
+
+    /// Fetches the content maps, records the losses, and makes the handles usable.
+    pub(crate) async fn reopen(&self, files: HashMap<InodeId, InheritedFile>) -> Result<(), FsError> {
+        let reopens = stream::iter(files).map(|(inode, file)| self.reopen_file(inode, file));
+        reopens.buffer_unordered(REOPENS_PARALLEL_MAX).try_collect::<()>().await?;
+        for file in self.table.all() {
+            file.withdraw_stored_changes();
+        }
+        Ok(())
+    }
+
+    async fn reopen_file(&self, inode: InodeId, mut inherited: InheritedFile) -> Result<(), FsError> {
+        let page = match self.metadata.content(inode, 0).await {
+            Err(error) if error.kind == ErrorKind::User => {
+                tracing::warn!(%inode, %error, "an open file no longer exists");
+                inherited.handles.iter().for_each(|handle| self.break_handle(handle));
+                return Ok(());
+            }
+            page => page?,
+        };
+        inherited
+            .missing
+            .take_if(|missing| missing.changes == UncommittedKind::Nothing || missing.is_committed(&page.attr));
+        // A loss without a directory would stop the rename of every directory.
+        let directory = inherited.handles.first().and_then(|handle| handle.directory);
+        if let Some(missing) = &mut inherited.missing {
+            missing.directory = missing.directory.or(directory);
+            self.record_missing(missing, &page.attr);
+        }
+        if inherited.handles.is_empty() {
+            return Ok(());
+        }
+        let (file, _) = self.table.file(inode, || self.new_file(page.attr.clone(), false));
+        file.insert_first_page(&page);
+        file.with(|state| state.directory = state.directory.or(directory));
+        for handle in &inherited.handles {
+            if inherited.can_continue(handle) {
+                file.is_staged.fetch_or(handle.mode.staged, Ordering::Relaxed);
+                self.handles.insert(handle.id, Arc::new(FileHandle::new(handle.id, file.clone(), handle.mode)));
+            } else {
+                self.break_handle(handle);
+            }
+        }
+        Ok(())
+    }
+
+    fn break_handle(&self, handle: &InheritedHandle) {
+        self.broken_handles.insert(handle.id);
+        self.leave(handle.inode);
+    }
+
+    fn record_missing(&self, missing: &UncommittedSummary, attr: &Attr) {
+        tracing::error!(inode = attr.inode.0, from = missing.from, "a file has lost its unsaved bytes in the crash");
+        let mut ranges = RangeSet::default();
+        ranges.insert(missing.from, missing.to);
+        let loss = Loss {
+            ranges,
+            error: lost_bytes(),
+            time: Instant::now(),
+            committed: CommittedState::of(attr),
+            directory: missing.directory,
+            is_after_close: missing.is_closed_early,
+        };
+        self.losses.record(attr.inode, loss);
+    }
+
+    /// See [`crate::Client::store_buffers`].
+    pub(crate) async fn store_buffers(self: &Arc<Self>) -> Result<(), FsError> {
+        self.commit_closed().await?;
+        let files = self.table.all().into_iter().filter(|file| !file.is_clean());
+        try_join_all(files.map(|file| async move { self.store_file(&file).await.map(drop) })).await.map(drop)
+    }
+
+    /// See [`crate::Client::hand_over`].
+    pub(crate) async fn hand_over(self: &Arc<Self>) -> Result<StoredFiles, FsError> {
+        self.commit_closed().await?;
+        let files = self.table.all().into_iter().filter(|file| !file.is_clean());
+        Ok(StoredFiles { _files: try_join_all(files.map(|file| self.hand_over_file(file))).await? })
+    }
+
+    async fn hand_over_file(self: &Arc<Self>, file: Arc<OpenFile>) -> Result<StoredFile, FsError> {
+        let _commit_lock = self.store_file(&file).await?;
+        if !file.save_stored_changes() {
+            return Err(FsError::unavailable(format!("{} is still being written", self.metadata.path(file.inode))));
+        }
+        Ok(StoredFile { file, _commit_lock })
+    }
+
+    /// Uploads the bytes that are written so far. Returns the lock that keeps commits away.
+    async fn store_file(self: &Arc<Self>, file: &Arc<OpenFile>) -> Result<OwnedMutexGuard<()>, FsError> {
+        let commit_lock = file.committing.clone().lock_owned().await;
+        self.resolve_unknown_commit(file).await?;
+        let blocks = file.with(|state| {
+            state.seal_all();
+            state.sealed_blocks()
+        });
+        for block in &blocks {
+            // The failure of a repeated upload is not reported to the program, which has not asked
+            // for this one. Its own commit tries again.
+            block.advance(&[BlockStatus::Idle], BlockStatus::Failed);
+        }
+        self.store_blocks(file, blocks.clone());
+        for block in &blocks {
+            if block.wait_for_upload().await != BlockStatus::Stored {
+                let path = self.metadata.path(file.inode);
+                return Err(FsError::unavailable(format!("the object store does not take the bytes of {path}")));
+            }
+        }
+        Ok(commit_lock)
+    }
+}

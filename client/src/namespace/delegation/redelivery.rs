@@ -1,0 +1,134 @@
+//! Delivers the changes that a mount's earlier process has made in its delegations, and gives the
+//! delegations back.
+//!
+//! Invariants: each change is applied once and in order, or is recorded as lost. No recall returns
+//! a delegation before that.
+
+use std::collections::BTreeMap;
+
+use futures::stream::{self, StreamExt};
+use pando_metaclient::change_record::{ChangeCause, ChangeOutcome, ChangeRecord, InheritedChange};
+use pando_metaclient::mount_state::{Saved, StateKind};
+use pando_types::delegation::{Delivered, Delivery};
+use pando_types::limits::{CHANGES_PER_DELIVERY_MAX, ENTRY_BYTES_MAX};
+use pando_types::{FsError, InodeId, Reply};
+use serde::{Deserialize, Serialize};
+use tokio::sync::MutexGuard;
+
+use super::Delegations;
+use super::lost_changes::affected_inodes;
+
+/// The delegations that are given back at once, well within the session's window.
+const RETURNS_PARALLEL_MAX: usize = 256;
+
+/// The top directory of a delegation.
+#[derive(Serialize, Deserialize)]
+pub(super) struct SavedDelegation(pub(super) InodeId);
+
+impl Saved for SavedDelegation {
+    const KIND: StateKind = StateKind::Delegation;
+}
+
+/// A change of a name or of attributes that its shard has not answered.
+#[derive(Serialize, Deserialize)]
+pub(super) struct UndeliveredChange {
+    pub(super) root: InodeId,
+    pub(super) number: u64,
+    pub(super) delivered: Delivered,
+}
+
+impl Saved for UndeliveredChange {
+    const KIND: StateKind = StateKind::UndeliveredChange;
+}
+
+/// The changes of one delegation, by number.
+type Outbox = BTreeMap<u64, Delivered>;
+
+/// The delegations of a predecessor.
+pub(crate) struct Redelivery<'a> {
+    delegations: &'a Delegations,
+    outboxes: BTreeMap<InodeId, Outbox>,
+    _keeps_recalls_waiting: MutexGuard<'a, ()>,
+}
+
+impl Delegations {
+    /// Call it before the first poll.
+    pub(crate) async fn begin_redelivery(&self) -> Result<Redelivery<'_>, FsError> {
+        self.lost.inherit()?;
+        let state = self.meta.mount_state();
+        let mut outboxes: BTreeMap<InodeId, Outbox> = BTreeMap::new();
+        for (SavedDelegation(root), _) in state.inherit()? {
+            outboxes.entry(root).or_default();
+        }
+        for (UndeliveredChange { root, number, delivered }, _) in state.inherit()? {
+            outboxes.entry(root).or_default().insert(number, delivered);
+        }
+        Ok(Redelivery { delegations: self, outboxes, _keeps_recalls_waiting: self.redelivering.lock().await })
+    }
+
+    async fn redeliver(&self, directory: InodeId, mut outbox: Outbox) {
+        loop {
+            let batch = take_batch(&mut outbox);
+            let last = outbox.is_empty();
+            let last_number = batch.last_key_value().map_or(0, |(number, _)| *number);
+            let record = ChangeRecord::new(self.meta.mount_state(), ChangeCause::Delivery { directory, last_number });
+            let delivery = Delivery { directory, changes: batch.values().cloned().collect(), last };
+            let Ok(replies) = self.meta.recording(record).deliver(delivery).await else {
+                return self.record_lost(batch.values().chain(outbox.values()));
+            };
+            let refused = batch.values().zip(replies).filter(|(_, reply)| matches!(reply, Reply::Refused(_)));
+            self.record_lost(refused.map(|(change, _)| change));
+            if last {
+                return;
+            }
+        }
+    }
+
+    fn record_lost<'a>(&self, changes: impl Iterator<Item = &'a Delivered>) {
+        let affected: Vec<_> = changes.flat_map(|delivered| affected_inodes(&delivered.change)).flatten().collect();
+        if !affected.is_empty() {
+            let error = FsError::unavailable("delegated changes were lost in a restart of the mount");
+            tracing::error!("{}", error.detail);
+            self.lost.record(affected, &error);
+        }
+    }
+}
+
+impl Redelivery<'_> {
+    /// `sent` are the deliveries that the predecessor had begun.
+    pub(crate) async fn finish(mut self, sent: Vec<InheritedChange>) {
+        let delegations = self.delegations;
+        for InheritedChange { record, outcome } in &sent {
+            let ChangeCause::Delivery { directory, last_number } = record.cause else { continue };
+            let outbox = self.outboxes.entry(directory).or_default();
+            match outcome {
+                ChangeOutcome::NotApplied => {}
+                ChangeOutcome::Answered(Reply::Delivered(refusals)) => {
+                    let later = outbox.split_off(&(last_number + 1));
+                    let batch = std::mem::replace(outbox, later);
+                    // It is not known which of them the shard has refused.
+                    if !refusals.is_empty() {
+                        delegations.record_lost(batch.values());
+                    }
+                }
+                _ => delegations.record_lost(std::mem::take(outbox).values()),
+            }
+        }
+        let redeliver = |(root, outbox)| delegations.redeliver(root, outbox);
+        stream::iter(self.outboxes).for_each_concurrent(RETURNS_PARALLEL_MAX, redeliver).await;
+    }
+}
+
+/// Takes as many changes as fit into one delivery.
+fn take_batch(outbox: &mut Outbox) -> Outbox {
+    let mut batch = Outbox::new();
+    let mut bytes = 0;
+    while batch.len() < CHANGES_PER_DELIVERY_MAX
+        && bytes < ENTRY_BYTES_MAX / 4
+        && let Some((number, change)) = outbox.pop_first()
+    {
+        bytes += change.encoded_bytes_max();
+        batch.insert(number, change);
+    }
+    batch
+}

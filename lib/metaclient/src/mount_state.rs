@@ -1,0 +1,228 @@
+//! The state of a mount that outlives its process: records in shared memory, always current.
+//!
+//! Each part of the client holds a [`StateRecord`] beside the value that it describes, and a
+//! successor inherits the records. See docs/internals/take-over.md. Not here: their layout in
+//! memory (`mount_state/arena.rs`), and their contents, which are beside their owners.
+//!
+//! Invariants:
+//! - One process at a time has the state open.
+//! - No record is removed before a take-over has finished, so a failed one can be repeated.
+
+mod arena;
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::io;
+use std::sync::Arc;
+
+use nix::sys::memfd::{MFdFlags, memfd_create};
+use nix::sys::resource::{Resource, getrlimit};
+use pando_types::format::FormatVersion;
+use pando_types::{Format, FsError, codec};
+use parking_lot::Mutex;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use arena::{Arena, CellOffset};
+
+/// The version of all records.
+pub const VERSION: &FormatVersion = Format::MountState.only();
+/// Enough for the 16 million inodes of the largest default buffers. Only used pages take memory.
+const STATE_BYTES_MAX: u64 = 2 << 30;
+/// Each process may use this many bits for its handles and other numbers.
+const NUMBER_BITS: u32 = 40;
+
+/// What a record describes. The numbers are part of the format.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[repr(u8)]
+pub enum StateKind {
+    Session = 1,
+    JoinedShard = 2,
+    Change = 3,
+    Snapshot = 4,
+    Delegation = 5,
+    UndeliveredChange = 6,
+    LostChange = 7,
+    UncommittedFile = 8,
+    Loss = 9,
+    Orphan = 10,
+    FileLocks = 11,
+    LockAccount = 12,
+    Inode = 13,
+    CachedNames = 14,
+    FileHandle = 15,
+    DirectoryHandle = 16,
+    Append = 17,
+    RepeatedRequest = 18,
+    OpenRequest = 19,
+    LatestRequest = 20,
+    BackingFile = 21,
+}
+
+/// The content of the records of one kind.
+pub trait Saved: Serialize + DeserializeOwned {
+    const KIND: StateKind;
+}
+
+/// The saved state of one mount. Clones share it. The default saves nothing.
+#[derive(Clone, Default)]
+pub struct MountState(Option<Arc<SharedState>>);
+
+struct SharedState {
+    file: File,
+    /// The number of processes that had the state before this one.
+    predecessors: u64,
+    records: Mutex<RecordTable>,
+}
+
+struct RecordTable {
+    arena: Arena,
+    /// The predecessor's records that no owner has taken yet, by kind.
+    inherited: HashMap<u8, Vec<CellOffset>>,
+    /// During a take-over: the records that were dropped, in their order.
+    dropped: Option<Vec<CellOffset>>,
+}
+
+/// Owns a record, or none. Dropping it removes the record.
+#[derive(Default)]
+pub struct StateRecord(Option<(Arc<SharedState>, CellOffset)>);
+
+impl MountState {
+    /// The empty state of a new mount.
+    pub fn create() -> io::Result<MountState> {
+        let file = File::from(memfd_create("pando-state", MFdFlags::MFD_CLOEXEC)?);
+        let (file_bytes_max, _) = getrlimit(Resource::RLIMIT_FSIZE)?;
+        file.set_len(STATE_BYTES_MAX.min(file_bytes_max))?;
+        MountState::open(file)
+    }
+
+    /// Opens the state of a process that has ended.
+    pub fn open(file: File) -> io::Result<MountState> {
+        let mut arena = Arena::map(&file)?;
+        let inherited = arena.recover()?;
+        let predecessors = arena.count_owner();
+        let dropped = (predecessors > 0).then(Vec::new);
+        let records = Mutex::new(RecordTable { arena, inherited, dropped });
+        Ok(MountState(Some(Arc::new(SharedState { file, predecessors, records }))))
+    }
+
+    /// The file to pass to a successor.
+    pub fn file(&self) -> Option<&File> {
+        self.0.as_ref().map(|shared| &shared.file)
+    }
+
+    pub fn is_enabled(&self) -> bool {
+        self.0.is_some()
+    }
+
+    pub fn is_inherited(&self) -> bool {
+        self.first_number() > 0
+    }
+
+    /// False if a record has found no room, so that nobody can take over.
+    pub fn is_complete(&self) -> bool {
+        self.0.as_ref().is_some_and(|shared| shared.records.lock().arena.is_complete())
+    }
+
+    /// A counter that starts here gives only numbers above those of all predecessors.
+    pub fn first_number(&self) -> u64 {
+        self.0.as_ref().map_or(0, |shared| shared.predecessors << NUMBER_BITS)
+    }
+
+    /// Adds a record.
+    pub fn add<T: Saved>(&self, value: impl FnOnce() -> T) -> StateRecord {
+        let mut record = StateRecord::default();
+        self.save(&mut record, value);
+        record
+    }
+
+    /// Replaces the content of a record in one step.
+    pub fn save<T: Saved>(&self, record: &mut StateRecord, value: impl FnOnce() -> T) {
+        let Some(shared) = &self.0 else { return };
+        let bytes = codec::encode(VERSION, &value());
+        let replaced = record.0.as_ref().map(|(_, cell)| *cell);
+        let Some(cell) = shared.records.lock().arena.write(T::KIND as u8, &bytes, replaced) else { return };
+        record.0.get_or_insert_with(|| (shared.clone(), cell)).1 = cell;
+    }
+
+    /// The predecessor's records of one kind, which stay to be inherited.
+    pub fn peek<T: Saved>(&self) -> Result<Vec<T>, FsError> {
+        let Some(shared) = &self.0 else { return Ok(Vec::new()) };
+        let records = shared.records.lock();
+        let cells = records.inherited.get(&(T::KIND as u8)).into_iter().flatten();
+        let values = cells.map(|cell| codec::decode(Format::MountState, records.arena.content(*cell)));
+        let values: Result<Vec<T>, _> = values.collect();
+        values.map_err(|error| FsError::bug(format!("a mount's record of kind {:?} is unreadable: {error}", T::KIND)))
+    }
+
+    /// Takes the predecessor's records of one kind, in no particular order.
+    pub fn inherit<T: Saved>(&self) -> Result<Vec<(T, StateRecord)>, FsError> {
+        let Some(shared) = &self.0 else { return Ok(Vec::new()) };
+        let values = self.peek()?;
+        let cells = shared.records.lock().inherited.remove(&(T::KIND as u8)).unwrap_or_default();
+        let records = cells.into_iter().map(|cell| StateRecord(Some((shared.clone(), cell))));
+        Ok(values.into_iter().zip(records).collect())
+    }
+
+    /// Removes the records that were dropped so far. Call it before the first request.
+    pub fn finish_take_over(&self) {
+        let Some(shared) = &self.0 else { return };
+        let mut records = shared.records.lock();
+        debug_assert!(records.inherited.is_empty(), "no owner took the kinds {:?}", records.inherited.keys());
+        for cell in records.dropped.take().unwrap_or_default() {
+            records.arena.free(cell);
+        }
+    }
+}
+
+impl StateRecord {
+    pub fn remove(&mut self) {
+        let Some((shared, cell)) = self.0.take() else { return };
+        let mut records = shared.records.lock();
+        match &mut records.dropped {
+            Some(dropped) => dropped.push(cell),
+            None => records.arena.free(cell),
+        }
+    }
+}
+
+impl Drop for StateRecord {
+    fn drop(&mut self) {
+        self.remove();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    impl Saved for String {
+        const KIND: StateKind = StateKind::Orphan;
+    }
+
+    fn successor(state: &MountState) -> MountState {
+        MountState::open(state.file().unwrap().try_clone().unwrap()).unwrap()
+    }
+
+    #[test]
+    fn successor_finds_the_last_content_of_each_record_that_was_not_dropped() {
+        let state = MountState::create().unwrap();
+        let mut kept = state.add(|| "short".to_owned());
+        drop(state.add(|| "dropped".to_owned()));
+        state.save(&mut kept, || "long".repeat(100));
+        let next = successor(&state);
+        assert_eq!(next.peek::<String>().unwrap(), ["long".repeat(100)]);
+        assert!(next.first_number() > state.first_number());
+    }
+
+    #[test]
+    fn only_a_finished_take_over_removes_records() {
+        let state = MountState::create().unwrap();
+        let _record = state.add(|| "a".to_owned());
+        drop(successor(&state).inherit::<String>().unwrap());
+        let second = successor(&state);
+        assert_eq!(second.inherit::<String>().unwrap().len(), 1);
+        second.finish_take_over();
+        assert!(successor(&state).peek::<String>().unwrap().is_empty());
+    }
+}

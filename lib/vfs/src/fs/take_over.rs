@@ -1,0 +1,115 @@
+//! Restores what the kernel has from an earlier process of the mount: inodes, handles and locks.
+//!
+//! Not here: the requests that this process left unanswered (`repeats.rs`).
+//! Invariant: a handle is saved before the kernel receives it.
+
+use std::sync::Arc;
+
+use pando_client::mount_state::{Saved, StateKind, StateRecord};
+use pando_client::{InheritedHandle, OpenMode, Opened};
+use pando_types::FsError;
+use serde::{Deserialize, Serialize};
+
+use super::repeats::first_number;
+use super::{KernelRequest, Vfs};
+use crate::limits::REPEAT_TIME_MAX;
+use crate::open_reply::{Caching, OpenReply};
+use crate::pando_attributes::MountRestarts;
+
+#[derive(Clone, Copy, Serialize, Deserialize)]
+struct SavedHandle {
+    handle: InheritedHandle,
+    /// The flags of open(2).
+    flags: i32,
+    caching: Caching,
+    size_at_open: u64,
+    request: u64,
+}
+
+impl Saved for SavedHandle {
+    const KIND: StateKind = StateKind::FileHandle;
+}
+
+impl KernelRequest {
+    pub(super) fn save_handle(&self, opened: &Opened, mode: OpenMode, flags: i32, caching: Caching) {
+        let state = self.client.mount_state();
+        if state.is_enabled() {
+            let handle = InheritedHandle {
+                id: opened.handle,
+                inode: opened.attr.inode,
+                mode,
+                directory: None,
+                is_broken: false,
+            };
+            let saved =
+                SavedHandle { handle, flags, caching, size_at_open: opened.attr.size, request: first_number(self.id) };
+            self.fs.handle_records.insert(opened.handle.0, state.add(|| saved));
+        }
+    }
+}
+
+impl Vfs {
+    /// Continues the mount of a predecessor, instead of [`Vfs::start_caching`]. Call it after
+    /// [`Vfs::set_notifier`], when the kernel has dropped the attributes of all inherited inodes.
+    pub async fn take_over(self: &Arc<Self>, restarts: MountRestarts) -> Result<(), FsError> {
+        let state = self.client.mount_state();
+        self.restarts.get_or_init(|| restarts);
+        // Inherited facts date from the first moment, which no lease may cover.
+        self.client.next_moment();
+        self.inodes.inherit(|inode| self.client.hold(inode, true))?;
+        self.kernel_cache.drop_inherited_names()?;
+        self.directories.inherit()?;
+
+        let locking = self.ledger.inherit()?;
+        let mut handles = state.inherit::<SavedHandle>()?;
+        for (saved, record) in &mut handles {
+            saved.handle.directory = self.inodes.parent(saved.handle.inode);
+            if !self.client.continues_session() && locking.contains(&saved.handle.id.0) {
+                self.mark_broken(saved, record);
+            }
+        }
+        self.start_caching().await?;
+        let changes = self.client.take_over(handles.iter().map(|(saved, _)| saved.handle).collect()).await?;
+        self.repeats.inherit(state, changes)?;
+        for (saved, record) in handles {
+            self.restore_handle(saved, record);
+        }
+
+        let fs = Arc::downgrade(self);
+        tokio::spawn(async move {
+            tokio::time::sleep(REPEAT_TIME_MAX).await;
+            if let Some(fs) = fs.upgrade() {
+                fs.repeats.forget_inherited();
+            }
+        });
+        Ok(())
+    }
+
+    fn mark_broken(&self, saved: &mut SavedHandle, record: &mut StateRecord) {
+        saved.handle.is_broken = true;
+        self.client.mount_state().save(record, || *saved);
+    }
+
+    fn restore_handle(&self, mut saved: SavedHandle, mut record: StateRecord) {
+        let InheritedHandle { id, inode, mode, .. } = saved.handle;
+        match self.client.handle_attr(id) {
+            Ok(attr) => {
+                self.inodes.note_setgid(&attr);
+                if mode.read {
+                    let reply = OpenReply { handle: id.0, caching: saved.caching };
+                    self.pages.inherit(inode, reply, saved.size_at_open, attr.size);
+                }
+            }
+            Err(_) => self.mark_broken(&mut saved, &mut record),
+        }
+        if mode.append {
+            self.appending.insert(id);
+        }
+        if let Some(local_copies) = &self.local_copies {
+            local_copies.inherit(inode, id.0);
+        }
+        self.executing_files.opened(id.0, inode, saved.flags);
+        self.repeats.opened.insert(saved.request, id);
+        self.handle_records.insert(id.0, record);
+    }
+}

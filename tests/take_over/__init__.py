@@ -1,0 +1,1 @@
+"""Programs keep their files while the worker of a mount is replaced or killed."""

@@ -1,0 +1,197 @@
+"""What programs have open, cached and locked goes on, and a crash reports exactly its losses."""
+
+import errno
+import fcntl
+import mmap
+import os
+import random
+import subprocess
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import harness
+import pytest
+
+from .support import errno_of, is_locked, replace
+
+BYTES = random.Random(1).randbytes(5 << 20)
+
+
+def test_readers_mappings_and_unlinked_files_go_on(mount, other, restart):
+    for name in ("read", "unlinked here", "unlinked there"):
+        (other / name).write_bytes(BYTES)
+    (other / ".snap/first").mkdir()
+    (other / ".snap/second").mkdir()
+    os.stat(mount.point / ".snap/first")
+    names = ["read", "unlinked here", "unlinked there", ".snap/second/read"]
+    files = [os.open(mount.point / name, os.O_RDONLY) for name in names]
+    mapping = mmap.mmap(files[0], 0, prot=mmap.PROT_READ)
+    os.unlink(mount.point / "unlinked here")
+    os.unlink(other / "unlinked there")
+    restart(mount)
+    restart(mount)
+    (other / ".snap/first").rmdir()
+    assert mapping[:] == BYTES
+    mapping.close()
+    for file in files:
+        assert os.pread(file, len(BYTES), 0) == BYTES
+        os.close(file)
+
+
+def test_listing_goes_on_while_its_names_are_removed(mount, restart):
+    (mount.point / "d").mkdir()
+    for number in range(400):
+        (mount.point / f"d/{number:0200}").touch()
+    for count, entry in enumerate(os.scandir(mount.point / "d")):
+        os.unlink(entry.path)
+        if count in (10, 200):
+            restart(mount)
+    assert os.listdir(mount.point / "d") == []
+
+
+def test_held_and_awaited_locks_go_on(mount, other, restart):
+    (other / "lock").touch()
+    waiter = ["flock", mount.point / "lock", "true"]
+    with open(mount.point / "lock") as held:
+        fcntl.flock(held, fcntl.LOCK_EX)
+        waiting = subprocess.Popen(waiter)
+        # The mount is the lock's home at first, and the shard after the other mount has asked.
+        for _ in range(2):
+            restart(mount)
+            assert is_locked(mount.point / "lock") and is_locked(other / "lock")
+        assert waiting.poll() is None
+    assert waiting.wait(30) == 0
+    harness.wait_until("a free lock", lambda: not is_locked(other / "lock"), 10)
+
+
+def test_cached_names_and_attributes_are_dropped_and_inner_mounts_stay(mount, other, restart):
+    (other / "inner").mkdir()
+    (other / "grows").touch()
+    (other / "moves").touch()
+    subprocess.run(["mount", "-t", "tmpfs", "none", mount.point / "inner"], check=True)
+    names = [mount.point / name for name in ("grows", "moves", "moved")]
+    for _ in range(5):
+        assert [name.exists() for name in names] == [True, True, False]
+        time.sleep(0.05)
+    restart(mount)
+    (other / "grows").write_text("abc")
+    (other / "moves").rename(other / "moved")
+    assert [name.exists() for name in names] == [True, False, True]
+    assert names[0].stat().st_size == 3
+    subprocess.run(["umount", mount.point / "inner"], check=True)
+
+
+def test_file_that_the_kernel_reads_from_the_cache_can_be_opened_again(start, other, restart, up):
+    (other / "f").write_bytes(BYTES)
+    mount = start("-o", "ro", "--local-cache", up.folder / f"cache-{other.name}")
+    harness.run("warm", mount.point / "f")
+    with open(mount.point / "f", "rb") as first:
+        restart(mount)
+        assert (mount.point / "f").read_bytes() == first.read() == BYTES
+    (other / "f").write_bytes(BYTES[::-1])
+    assert (mount.point / "f").read_bytes() == BYTES[::-1]
+
+
+@pytest.mark.parametrize("size", [10, 100_000, len(BYTES)])
+def test_replacement_publishes_no_half_file(mount, other, size):
+    (other / "latest").write_text("old")
+    with open(mount.point / "latest", "w+b", buffering=0) as file:
+        for _ in range(2):
+            file.write(BYTES[:size])
+            replace(mount)
+            assert (other / "latest").read_text() == "old"
+        assert os.pread(file.fileno(), size, size) == BYTES[:size]
+    assert (other / "latest").read_bytes() == BYTES[:size] * 2
+
+
+def test_crash_fails_only_the_files_with_unsaved_bytes(mount, other):
+    for name in ("replaced", "log"):
+        (other / name).write_text("old")
+    saved = os.open(mount.point / "saved", os.O_WRONLY | os.O_CREAT)
+    replaced = os.open(mount.point / "replaced", os.O_WRONLY | os.O_TRUNC)
+    log = os.open(mount.point / "log", os.O_WRONLY | os.O_APPEND)
+    os.write(saved, b"1")
+    os.fsync(saved)
+    os.write(replaced, b"1")
+    os.write(log, b"1")
+    mount.crash()
+    written = [errno_of(os.write, file, b"2") for file in (saved, replaced, log)]
+    assert written == [None, errno.EIO, None]
+    assert errno_of(os.ftruncate, replaced, 1) == errno.EIO
+    for call in (os.fsync, os.fsync, os.close):
+        replace(mount)
+        results = [errno_of(call, file) for file in (saved, replaced, log)]
+        assert results == [None, errno.EIO, errno.EIO]
+    contents = [(other / name).read_text() for name in ("saved", "replaced", "log")]
+    assert contents == ["12", "old", "old2"]
+    assert errno_of(os.rename, mount.point / "replaced", mount.point / "good") == errno.EIO
+    (mount.point / "replaced").write_text("new")
+    os.rename(mount.point / "replaced", mount.point / "good")
+
+
+@pytest.mark.parametrize("flags", [os.O_SYNC, os.O_DSYNC, os.O_SYNC | os.O_APPEND, 0])
+def test_synchronous_write_is_saved_when_it_returns(mount, other, flags):
+    file = os.open(mount.point / "f", os.O_WRONLY | os.O_CREAT | flags)
+    os.pwritev(file, [b"kept"], 0, 0 if flags else os.RWF_DSYNC)
+    mount.crash()
+    os.close(file)
+    assert (other / "f").read_text() == "kept"
+
+
+def test_loss_of_an_inherited_log_does_not_stop_checkpoints(mount):
+    log = os.open(mount.point / "log", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+    replace(mount)
+    os.write(log, b"1")
+    mount.crash()
+    (mount.point / "partial").mkdir()
+    (mount.point / "partial").rename(mount.point / "step-1")
+    assert errno_of(os.close, log) == errno.EIO
+
+
+@pytest.mark.parametrize("name", ["mkdir", "create", "link", "rename", "unlink", "append"])
+def test_change_between_its_commit_and_its_reply_happens_once(up, mount, other, name):
+    (other / "f").touch()
+    old, new = mount.point / "f", mount.point / "new"
+    file = os.open(old, os.O_WRONLY | os.O_APPEND)
+    if name == "append":
+        os.write(file, b"x")
+    call, expected = {
+        "mkdir": (new.mkdir, ["f", "new"]),
+        "create": (lambda: new.touch(exist_ok=False), ["f", "new"]),
+        "link": (lambda: os.link(old, new), ["f", "new"]),
+        "rename": (lambda: old.rename(new), ["new"]),
+        "unlink": (old.unlink, []),
+        "append": (lambda: os.fsync(file), ["f"]),
+    }[name]
+    # The paused server would not answer a lookup.
+    for _ in range(5):
+        assert old.exists() and not new.exists()
+        time.sleep(0.05)
+    with ThreadPoolExecutor() as pool:
+        up.process.pause()
+        change = pool.submit(call)
+        time.sleep(0.3)
+        mount.pause()
+        up.process.resume()
+        time.sleep(0.3)
+        mount.crash()
+        change.result()
+    assert os.fstat(file).st_size == (name == "append")
+    os.close(file)
+    assert sorted(os.listdir(other)) == expected
+
+
+def test_locked_file_fails_if_the_session_has_expired():
+    fast = {"PANDO_TIME_SCALE": "5"}
+    with harness.up(env=fast) as up, up.mount_service(env=fast) as mount:
+        (up.mount / "lock").write_text("x")
+        locked, plain = (os.open(mount.point / "lock", os.O_RDWR) for _ in range(2))
+        fcntl.flock(locked, fcntl.LOCK_EX)
+        mount.pause()
+        with open(up.mount / "lock") as file:
+            fcntl.flock(file, fcntl.LOCK_EX)
+        mount.crash()
+        assert errno_of(os.write, locked, b"y") == errno.EIO
+        assert errno_of(fcntl.flock, locked, fcntl.LOCK_EX) == errno.EIO
+        assert os.read(plain, 1) == b"x"
+        assert [errno_of(os.close, file) for file in (locked, plain)] == [errno.EIO, None]

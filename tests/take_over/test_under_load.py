@@ -1,0 +1,193 @@
+"""Many restarts under real programs.
+
+`TAKE_OVER_ROUNDS` sets the number of replacements. There are twice as many kills.
+Each load is one step that is repeated in a process of its own.
+"""
+
+import errno
+import fcntl
+import itertools
+import mmap
+import multiprocessing
+import os
+import random
+import shutil
+import sqlite3
+import subprocess
+import time
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+import harness
+import pytest
+from harness.program import FAR_STORE
+
+from .support import OLD_KERNEL, is_locked, replace
+
+ROUNDS = int(os.environ.get("TAKE_OVER_ROUNDS", "8"))
+BYTES = random.Random(1).randbytes(1 << 20)
+# The keeper gives up if no worker lives for two seconds for a long time.
+STABLE_SECONDS = 2.5
+UNSTABLE_SECONDS_MAX = 15
+SMALL_TREE = Path(harness.__file__).parent
+
+
+def names(folder, step):
+    first, second, third = (folder / f"{step}{letter}" for letter in "abc")
+    first.mkdir()
+    (first / "f").touch(exist_ok=False)
+    (first / "f").rename(first / "g")
+    os.link(first / "g", second)
+    os.setxattr(second, "user.a", b"1", os.XATTR_CREATE)
+    second.rename(third)
+    assert third.stat().st_nlink == 2
+    third.unlink()
+    shutil.rmtree(first)
+    assert os.listdir(folder) == []
+
+
+def creates(folder, step):
+    (folder / str(step)).mkdir()
+    for number in range(50):
+        (folder / f"{step}/{number}").touch(exist_ok=False)
+    assert len(os.listdir(folder / str(step))) == 50
+
+
+def reads(folder, _):
+    with open(folder.parent / "bytes", "rb") as file:
+        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        with mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ) as mapping:
+            assert mapping[:] == BYTES
+
+
+def locks(folder, _):
+    with open(folder.parent / "bytes") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        (folder.parent / "holder").mkdir()
+        (folder.parent / "holder").rmdir()
+
+
+def writes(folder, step):
+    content = BYTES[step % 100 : 10 ** (3 + step % 4)]
+    (folder / "new").write_bytes(content)
+    (folder / "new").rename(folder / "whole")
+    assert (folder / "whole").read_bytes() == content
+
+
+def appends(folder, step):
+    with open(folder / "log", "a") as file:
+        file.write(f"{step}\n")
+    lines = [int(line) for line in (folder / "log").read_text().split()]
+    assert lines[-1] == step and lines == sorted(set(lines))
+
+
+def database(folder, step):
+    with closing(sqlite3.connect(folder / "db")) as connection:
+        with connection:
+            connection.execute("CREATE TABLE IF NOT EXISTS rows (step PRIMARY KEY, bytes)")
+            connection.execute("INSERT INTO rows VALUES (?, ?)", (step, BYTES[:3000]))
+            connection.execute("DELETE FROM rows WHERE step < ?", (step - 20,))
+        assert connection.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
+
+
+def run(command):
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    output = done.stdout + done.stderr
+    # SIGBUS is how a mapping gets EIO.
+    if done.returncode == -7 or "Input/output error" in output or "EIO" in output:
+        raise OSError(errno.EIO, output[-2000:])
+    assert done.returncode == 0, output[:2000]
+
+
+def archive(folder, _):
+    run(["sh", "-c", 'tar -cC "$0" . | tar -xC "$1" && diff -r "$0" "$1"', SMALL_TREE, folder])
+
+
+def fsx(folder, step):
+    try:
+        with harness.folder() as reports:
+            run(["fsx", "-N", "300", "-S", str(step), "-P", reports, folder / "f"])
+    except AssertionError as error:
+        # `stat` shows the committed size, which fsx may see before any call has failed.
+        if "Size error" in str(error) and os.getxattr(folder / "f", "pando.lost") == b"1":
+            raise OSError(errno.EIO, "the file has lost bytes") from error
+        raise
+
+
+READERS = [names, creates, reads]
+WRITERS = [writes, appends, database, archive, fsx]
+
+
+def repeat(load, folder, may_fail, stop):
+    successes = 0
+    for step in itertools.count():
+        try:
+            load(folder, step)
+            successes += 1
+        except OSError as error:
+            if not may_fail or error.errno != errno.EIO:
+                raise
+        except sqlite3.OperationalError as error:
+            if not may_fail or "disk I/O error" not in str(error):
+                raise
+        if stop.wait(0.01) and successes:
+            return
+
+
+@contextmanager
+def running(loads, may_fail=()):
+    """`loads` are pairs of a load and a mount's root."""
+    stop = multiprocessing.Event()
+    processes = []
+    for number, (load, root) in enumerate(loads):
+        (root / str(number)).mkdir()
+        arguments = (load, root / str(number), load in may_fail, stop)
+        processes.append(multiprocessing.Process(target=repeat, args=arguments, name=load.__name__))
+        processes[-1].start()
+    try:
+        yield
+    finally:
+        stop.set()
+        for process in processes:
+            process.join(60)
+            process.kill()
+    assert [process.name for process in processes if process.exitcode != 0] == []
+
+
+def restart_often(mount, restart, rounds):
+    pauses = random.Random(1)
+    stable = time.monotonic()
+    for _ in range(rounds):
+        time.sleep(pauses.uniform(0.05, 0.3))
+        if time.monotonic() - stable > UNSTABLE_SECONDS_MAX:
+            time.sleep(STABLE_SECONDS)
+            stable = time.monotonic()
+        restart(mount)
+
+
+@pytest.mark.parametrize("is_far", [False, True], ids=["plain", "far store and async names"])
+def test_programs_go_on(start, other, restart, is_far):
+    (other / "bytes").write_bytes(BYTES)
+    (other / "held").touch()
+    mount = start("--async-names", env=FAR_STORE) if is_far else start()
+    loads = [(load, mount.point) for load in [*READERS, *WRITERS, locks, locks]] + [(locks, other)]
+    is_crash = restart is not replace
+    with running(loads, WRITERS if is_crash else ()), open(mount.point / "held") as held:
+        fcntl.flock(held, fcntl.LOCK_EX)
+        restart_often(mount, restart, 2 * ROUNDS if is_crash else ROUNDS)
+        assert is_locked(other / "held")
+
+
+def test_kernel_without_resend_loses_nothing_in_a_replacement(start, other):
+    (other / "bytes").write_bytes(BYTES)
+    mount = start(env=OLD_KERNEL)
+    replace(mount)
+    with running([(load, mount.point) for load in READERS + WRITERS]):
+        restart_often(mount, replace, ROUNDS)
+
+
+def test_kernel_without_resend_leaves_no_caller_waiting_after_a_crash(start):
+    mount = start(env=OLD_KERNEL)
+    loads = [creates, writes, appends]
+    with running([(load, mount.point) for load in loads], loads):
+        restart_often(mount, harness.Mount.crash, ROUNDS)
