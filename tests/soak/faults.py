@@ -4,19 +4,22 @@ None takes a majority away for as long as a mount waits, so no call of the load 
 """
 
 import os
+import re
 import shutil
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from random import Random
 from typing import TypeVar
 
+from harness.process import Mount
 from harness.waiting import HarnessError, expect, retry
 
 from .cluster import Cluster, Node
 from .host import CLIENT_IP
 from .slow_store import hold_opens
+from .unsaved import all_bytes_saved
 
 T = TypeVar("T")
 
@@ -25,6 +28,9 @@ CLOCK_OFFSETS_SECONDS = (25_000 * DAY_SECONDS, 3600, 20, -20, -3600, -4000 * DAY
 # File times may stand still after a small step back, so they may be ahead by that step.
 CLOCK_TOLERANCE_SECONDS = 60
 LEADER_SHARE = 0.7
+MOUNT_RESTARTS = 5
+# Earlier kernels cannot repeat the calls that a mount's worker has left open.
+RESENDING_KERNEL = [6, 9]
 
 
 @dataclass(frozen=True)
@@ -36,6 +42,7 @@ class FaultContext:
     # How often this kind of fault has happened before.
     turn: int
     hold_seconds: float
+    points: list[Path]
     directories: list[Path]
     log: Callable[[str], None]
 
@@ -226,6 +233,28 @@ def slow_store(context: FaultContext) -> None:
     context.cluster.check_alive()
 
 
+def _mounts_to_restart(context: FaultContext, action: str) -> Iterator[Mount]:
+    if [int(part) for part in re.findall(r"\d+", os.uname().release)[:2]] < RESENDING_KERNEL:
+        context.log(f"{action}: skipped, because this kernel cannot resend requests")
+        return
+    for _ in range(MOUNT_RESTARTS):
+        time.sleep(context.random.uniform(0, context.hold_seconds / MOUNT_RESTARTS))
+        point = context.random.choice(context.points)
+        context.log(f"{action}: the worker of {point.name}")
+        yield context.cluster.mounts[point]
+
+
+def replace_mount(context: FaultContext) -> None:
+    for mount in _mounts_to_restart(context, "replace"):
+        context.cluster.program.run("mount", "--replace", mount.point)
+
+
+def kill_mount(context: FaultContext) -> None:
+    for mount in _mounts_to_restart(context, "kill"):
+        with all_bytes_saved():
+            mount.crash()
+
+
 # The first round has this order: a drain while there is one shard, the rest with two.
 FAULTS: dict[str, Callable[[FaultContext], None]] = {
     "drain": drain,
@@ -239,6 +268,8 @@ FAULTS: dict[str, Callable[[FaultContext], None]] = {
     "lose-log": lose_log,
     "flip-bit": flip_bit,
     "replace": replace,
+    "replace-mount": replace_mount,
+    "kill-mount": kill_mount,
     "slow-store": slow_store,
     "kill-all": kill_all,
 }

@@ -125,7 +125,9 @@ class Run:
         random = Random(f"{self._seed} {kind} {turn}")
         directories = [self._points[0] / name for name in DIRECTORIES]
         FAULTS[kind](
-            FaultContext(self._cluster, random, turn, hold_seconds, directories, self._log)
+            FaultContext(
+                self._cluster, random, turn, hold_seconds, self._points, directories, self._log
+            )
         )
         ended = time.monotonic()
         self._cluster.wait_healthy()
