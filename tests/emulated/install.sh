@@ -13,6 +13,7 @@ property() { systemctl show --value --property "$@"; }
 is() { [ "$(property "$1" "$2")" = "$3" ]; }
 is_intact() { cmp /root/sample "${1:-/mnt/pando}/sample"; }
 pids() { property MainPID pando-server pando-mount@local; }
+worker_of() { awk '{ print $NF }' "/proc/$1/task/$1/children"; }
 has_log_open() { [ "/proc/$1/fd/2" -ef /var/log/pando.log ]; }
 
 eventually() {
@@ -41,6 +42,21 @@ check_fstab_and_logrotate() {
   is_intact /data
   pando umount /data 2>&1 | cat
   : >/etc/fstab
+}
+
+check_reload() {
+  step "an open file outlives a reload and a crash of the worker"
+  local keeper worker
+  keeper=$(property MainPID pando-mount@local)
+  worker=$(worker_of "$keeper")
+  {
+    systemctl reload pando-mount@local
+    [ "$(worker_of "$keeper")" != "$worker" ]
+    kill -KILL "$(worker_of "$keeper")"
+    eventually is_intact
+    cmp - /root/sample
+  } </mnt/pando/sample
+  is MainPID pando-mount@local "$keeper"
 }
 
 # The arguments install the same version again.
@@ -92,6 +108,7 @@ first_boot() {
   done
   check_fstab_and_logrotate fuse.pando
   check_upgrade apt_get install --reinstall /payload/pando.deb
+  check_reload
   step "reboot"
   local options=_netdev,nofail,retry=forever,x-systemd.mount-timeout=infinity
   echo "127.0.0.1:7420 /data fuse.pando $options 0 0" >/etc/fstab

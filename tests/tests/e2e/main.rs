@@ -61,6 +61,7 @@ mod remove_tree;
 mod removed_trees;
 mod repack;
 mod replica_comparison;
+mod restarts;
 mod restored_cluster;
 mod rolling_restart;
 mod s3;
