@@ -1,4 +1,4 @@
-"""Compares this program with another one: one caller's durable changes, fsck, and idle CPU time.
+"""Compares this program with another one: one caller's changes and reads, fsck, and idle CPU time.
 
 Each figure is a median over pairs of runs. The data lies in the temporary directory.
 """

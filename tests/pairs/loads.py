@@ -18,6 +18,8 @@ Run = Callable[[], Figures]
 Load = Callable[[Program], AbstractContextManager[Run]]
 
 CALLS = 500
+SHORT_CALLS = 3000
+PAGE_BYTES = 4096
 IDLE_SECONDS = 2
 # The tree for fsck has 200,000 files: in each top directory, one directory and its clones.
 TOP_DIRECTORIES = 8
@@ -91,6 +93,34 @@ def calls(program: Program, nodes: int) -> Iterator[Run]:
         yield partial(measure_calls, cluster, mount)
 
 
+def measure_short_calls(mount: Path) -> Figures:
+    directory = tempfile.mkdtemp(dir=mount)
+    large = os.open(mount / "large", os.O_RDONLY | os.O_DIRECT)
+    by_name: dict[str, Callable[[int], object]] = {
+        "read 4 KiB with O_DIRECT": lambda number: os.pread(large, PAGE_BYTES, number * PAGE_BYTES),
+        "open, read 4 KiB, close": lambda _: (mount / "small").read_bytes(),
+        "create": lambda number: os.close(os.open(f"{directory}/{number}", os.O_CREAT)),
+    }
+    figures = {}
+    for name, call in by_name.items():
+        start = time.monotonic()
+        for number in range(SHORT_CALLS):
+            call(number)
+        figures[f"{name}, µs"] = (time.monotonic() - start) * 1e6 / SHORT_CALLS
+    os.close(large)
+    # This delivers the new names, which would otherwise slow the other program's turn.
+    write_and_sync(f"{directory}/last")
+    return figures
+
+
+@contextmanager
+def short_calls(program: Program) -> Iterator[Run]:
+    with harness.cluster(nodes=1, program=program) as cluster, cluster.mounted() as mount:
+        write_and_sync(f"{mount}/small")
+        (mount / "large").write_bytes(os.urandom(SHORT_CALLS * PAGE_BYTES))
+        yield partial(measure_short_calls, mount)
+
+
 def measure_idle(cluster: harness.Cluster) -> Figures:
     before = usage_by_thread(cluster)
     time.sleep(IDLE_SECONDS)
@@ -144,4 +174,5 @@ LOADS: dict[str, list[Load]] = {
         partial(fsck, shards=4, content=b"x"),
     ],
     "idle": [idle],
+    "short-calls": [short_calls],
 }
