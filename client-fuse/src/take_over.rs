@@ -35,6 +35,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// writers add fewer bytes than a pause uploads.
 const RESUME_TIME: Duration = Duration::from_millis(30);
 const QUIET_POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// A successor needs about 6 s for each million, and the keeper ends it after 22 s.
+const INODES_MAX: usize = 1_500_000;
 
 /// What the first process of a mount has settled with the kernel.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -112,6 +114,7 @@ pub(crate) async fn pause(adapter: &Adapter, mountpoint: &Path) -> Result<Paused
     if !client.mount_state().is_complete() {
         return Err("the mount's state was too large to be saved".into());
     }
+    check_inodes(adapter.fs.kernel_inodes())?;
     let deadline = Instant::now() + scaled(HAND_OVER_TIME_MAX);
     let slow_store = "the written bytes are not stored in time";
     timeout_at(deadline, client.store_buffers()).await.map_err(|_| slow_store)?.map_err(|error| error.detail)?;
@@ -142,10 +145,29 @@ pub(crate) async fn pause(adapter: &Adapter, mountpoint: &Path) -> Result<Paused
     }
 }
 
+fn check_inodes(count: usize) -> Result<(), String> {
+    if count > INODES_MAX {
+        let advice = "free them with `sysctl vm.drop_caches=2`, and try again";
+        return Err(format!("the kernel caches {count} of its inodes, too many to pass on in time; {advice}"));
+    }
+    Ok(())
+}
+
 /// Gives each of fuser's threads a request, after which it stops at the gate.
 fn wake_threads(mountpoint: &Path) {
     for _ in 0..LOOP_THREADS {
         let path = mountpoint.to_owned();
         tokio::task::spawn_blocking(move || nix::sys::statvfs::statvfs(&path).is_ok());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hand_over_is_refused_if_the_successor_would_run_out_of_time() {
+        assert_eq!(check_inodes(1_000_000), Ok(()));
+        assert!(check_inodes(3_000_000).unwrap_err().contains("vm.drop_caches=2"));
     }
 }

@@ -49,6 +49,11 @@ impl KernelRequest {
 }
 
 impl Vfs {
+    /// The number of inodes that a successor would inherit.
+    pub fn kernel_inodes(&self) -> usize {
+        self.inodes.len()
+    }
+
     /// Continues the mount of a predecessor, instead of [`Vfs::start_caching`]. Call it after
     /// [`Vfs::set_notifier`], when the kernel has dropped the attributes of all inherited inodes.
     pub async fn take_over(self: &Arc<Self>, restarts: MountRestarts) -> Result<(), FsError> {
