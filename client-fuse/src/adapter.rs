@@ -251,7 +251,8 @@ impl Filesystem for Adapter {
     ) {
         let kill_privileges = write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
         let from_page = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
-        let (request, inode) = (self.request(req).with_file_flags(flags.0), self.fs.inode(ino.0));
+        let request = self.request(req).with_file_flags(flags.0);
+        let inode = self.fs.inode(ino.0);
         let to = WriteArgs { inode, handle: fh.0, offset, kill_privileges, from_page };
         // A block that this write fills is stored by a task of the runtime.
         let _runtime = self.runtime.enter();

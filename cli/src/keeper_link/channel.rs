@@ -86,7 +86,8 @@ mod tests {
     #[test]
     fn unknown_message_is_skipped_and_files_stay_with_their_message() {
         let (one, other) = UnixStream::pair().unwrap();
-        let (sender, receiver) = (MessageChannel::new(one), MessageChannel::new(other));
+        let sender = MessageChannel::new(one);
+        let receiver = MessageChannel::new(other);
         sender.send(&"later", &[]).unwrap();
         sender.send(&7, &[&tempfile::tempfile().unwrap()]).unwrap();
         drop(sender);
