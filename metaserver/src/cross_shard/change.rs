@@ -25,7 +25,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(100);
 
 /// Runs a change on the leader of its home shard. When this returns, no other client has the old
 /// state cached.
-pub(crate) async fn run(node: &LocalNode, leader: &Leader, envelope: Envelope) -> Result<Reply, FsError> {
+pub(crate) async fn run(node: &LocalNode, leader: &Leader, envelope: &Envelope) -> Result<Reply, FsError> {
     let mut guard = leader.revoke_leases(&envelope.command, envelope.op.session).await?;
     let reply = retry_on_conflict(node, leader, envelope, guard.removed).await?;
     leader.complete_change(&mut guard, &reply).await;
@@ -35,7 +35,7 @@ pub(crate) async fn run(node: &LocalNode, leader: &Leader, envelope: Envelope) -
 async fn retry_on_conflict(
     node: &LocalNode,
     leader: &Leader,
-    envelope: Envelope,
+    envelope: &Envelope,
     removed: Option<InodeId>,
 ) -> Result<Reply, FsError> {
     let op = envelope.op;
@@ -44,16 +44,14 @@ async fn retry_on_conflict(
     loop {
         let before = leader.replica.summary();
         let is_candidate = predict::is_candidate(&leader.replica, &before.slots, &envelope.command, removed);
-        let reply = if is_candidate && let Some(wants) = Box::pin(predict::wants(&leader.replica, &envelope)).await? {
+        let reply = if is_candidate && let Some(wants) = Box::pin(predict::wants(&leader.replica, envelope)).await? {
             Reply::Wants(wants)
         } else {
             leader.replica.proposer.propose(envelope.clone()).await?
         };
         let reply = match reply {
             // Boxed, because this future is large and most changes do not need it.
-            Reply::Wants(wants) => {
-                Box::pin(Attempt::new(node, &leader.replica, &envelope).run(wants, deadline)).await?
-            }
+            Reply::Wants(wants) => Box::pin(Attempt::new(node, &leader.replica, envelope).run(wants, deadline)).await?,
             Reply::Busy => None,
             Reply::Held { directory, holder } => {
                 leader.recall_delegation(directory, holder).await?;

@@ -93,7 +93,7 @@ async fn create_fragments(node: &LocalNode, leader: &Leader, directory: InodeId)
     // This op id is not deduplicated. It only distinguishes concurrent changes.
     let op = OpId { session: SessionId::LEADER, sequence: directory.0 };
     let command = Command::Fragment { directory, slots };
-    match change::run(node, leader, Envelope { op, acked: 0, command }).await? {
+    match change::run(node, leader, &Envelope { op, acked: 0, command }).await? {
         Reply::Done => info!(%directory, "fragmented a directory"),
         other => debug!(%directory, ?other, "a directory is not fragmented"),
     }

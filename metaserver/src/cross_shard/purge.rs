@@ -77,7 +77,7 @@ async fn step(node: &LocalNode, leader: &Leader, directory: InodeId) -> Result<u
     let _turn = leader.replica.background_turn(Work::Change(&command)).await;
     // This op id is not deduplicated. It only distinguishes concurrent changes.
     let envelope = Envelope { op: OpId { session: SessionId::LEADER, sequence: directory.0 }, acked: 0, command };
-    let failure = match timeout(STEP_TIME_MAX, Box::pin(change::run(node, leader, envelope))).await {
+    let failure = match timeout(STEP_TIME_MAX, Box::pin(change::run(node, leader, &envelope))).await {
         Ok(Ok(Reply::Reclaimed { inodes })) => return Ok(inodes),
         Ok(Ok(Reply::Refused(errno))) => PurgeFailure::Refused(errno),
         Ok(Ok(reply)) => PurgeFailure::Other(format!("the reply is {reply:?}")),

@@ -29,25 +29,27 @@ pub(crate) async fn run(
     envelope: Envelope,
     may_cross: bool,
 ) -> Result<Reply, FsError> {
-    if !leader.replica.summary().projects.is_empty() {
-        let deadline = Instant::now() + TIME_MAX;
-        let reply = apply(node, leader, envelope.clone(), may_cross).await?;
-        if !reply.is_about_projects() {
-            return Ok(reply);
-        }
-        // Boxed, because this future is large and few changes need it.
-        return Box::pin(retry(node, leader, envelope, may_cross, reply, deadline)).await;
+    // This saves the copy of a commit or a delivery, which may be large.
+    if !may_cross && leader.replica.projects_if_any().is_none() {
+        return match leader.change(envelope).await? {
+            reply if reply.is_about_projects() => Err(FsError::unavailable("the first quota is being set")),
+            reply => Ok(reply),
+        };
     }
-    match apply(node, leader, envelope, may_cross).await? {
-        reply if reply.is_about_projects() => Err(FsError::unavailable("the first quota is being set")),
-        reply => Ok(reply),
+    let deadline = Instant::now() + TIME_MAX;
+    let reply = apply(node, leader, &envelope, may_cross).await?;
+    if !reply.is_about_projects() {
+        return Ok(reply);
     }
+    // Boxed, because this future is large and few changes need it.
+    Box::pin(retry(node, leader, envelope, may_cross, reply, deadline)).await
 }
 
-async fn apply(node: &LocalNode, leader: &Leader, envelope: Envelope, may_cross: bool) -> Result<Reply, FsError> {
-    match may_cross {
-        true => cross_shard::change::run(node, leader, envelope).await,
-        false => leader.change(envelope).await,
+async fn apply(node: &LocalNode, leader: &Leader, envelope: &Envelope, may_cross: bool) -> Result<Reply, FsError> {
+    if may_cross {
+        cross_shard::change::run(node, leader, envelope).await
+    } else {
+        leader.change(envelope.clone()).await
     }
 }
 
@@ -91,7 +93,7 @@ async fn retry(
             next.command =
                 Command::NearQuota(Box::new(NearQuota { left: left.clone(), move_refusal, command: next.command }));
         }
-        reply = apply(node, leader, next, may_cross).await?;
+        reply = apply(node, leader, &next, may_cross).await?;
     }
     Err(later("the change waits for its share of a quota".into()))
 }

@@ -51,7 +51,7 @@ pub(crate) async fn mark(node: &LocalNode, directory: InodeId) -> Result<(), FsE
 async fn step(node: &LocalNode, leader: &Leader, directory: InodeId, command: Command) -> Result<(), FsError> {
     // This op id is not deduplicated. It only distinguishes concurrent changes.
     let envelope = Envelope { op: OpId { session: SessionId::LEADER, sequence: directory.0 }, acked: 0, command };
-    match timeout(STEP_TIME_MAX, Box::pin(change::run(node, leader, envelope))).await {
+    match timeout(STEP_TIME_MAX, Box::pin(change::run(node, leader, &envelope))).await {
         Ok(Ok(Reply::Refused(errno))) => Err(FsError::user(errno)),
         Ok(result) => result.map(drop),
         Err(_) => Err(FsError::unavailable("the operation timed out")),

@@ -94,6 +94,12 @@ impl<T> Queue<T> {
         cost.as_nanos() as VirtualTime * 4096 / VirtualTime::from(self.policy.weight)
     }
 
+    /// Forgets debt beyond [`DEBT_MAX`].
+    fn advance(&mut self, cost: Duration, clock: VirtualTime) {
+        let furthest = self.tag.max(clock + self.virtual_time(DEBT_MAX));
+        self.tag = furthest.min(self.tag + self.virtual_time(cost));
+    }
+
     /// Forgets credit beyond [`CREDIT_MAX`] for each unit of weight.
     fn catch_up(&mut self, clock: VirtualTime) {
         let weight = (self.policy.weight / BACKGROUND_DIVISOR).clamp(1, CREDIT_WEIGHT_MAX);
@@ -132,6 +138,8 @@ pub(super) struct FairQueue<T> {
     /// The cost of reserved starts that the fair order has not had its part of.
     reserved_cost: Duration,
     last_arrival: Option<(Class, Instant)>,
+    /// The class of `last_arrival` may be missing from `paused`.
+    is_last_class_unfiled: bool,
     shared_until: Option<Instant>,
 }
 
@@ -152,6 +160,7 @@ impl<T> Default for FairQueue<T> {
             change_latency: Duration::ZERO,
             reserved_cost: Duration::ZERO,
             last_arrival: None,
+            is_last_class_unfiled: false,
             shared_until: None,
         }
     }
@@ -197,8 +206,7 @@ impl<T> FairQueue<T> {
         self.note_arrival(class, now);
         let queue = &self.queues[&class];
         if queue.waiters.is_empty() && !self.is_shared(now) && self.empty_limit(class).is_none() {
-            self.charge(class, charge);
-            self.clock = self.clock.max(self.queues[&class].tag);
+            self.charge_alone(class, charge);
             return Arrival::Started;
         }
         if !queue.waiters.has_room(client) {
@@ -338,6 +346,9 @@ impl<T> FairQueue<T> {
             && other != class
         {
             self.shared_until = Some(at + SHARED_FOR);
+            if std::mem::take(&mut self.is_last_class_unfiled) {
+                self.update(other, |_| ());
+            }
         }
     }
 
@@ -369,10 +380,19 @@ impl<T> FairQueue<T> {
     fn charge(&mut self, class: Class, charge: Charge) {
         self.take_operations(class, charge.operations);
         let clock = self.clock;
-        self.update(class, |queue| {
-            let furthest = queue.tag.max(clock + queue.virtual_time(DEBT_MAX));
-            queue.tag = furthest.min(queue.tag + queue.virtual_time(charge.cost));
-        });
+        self.update(class, |queue| queue.advance(charge.cost, clock));
+    }
+
+    /// Charges a class without waiters that nothing competes with. `paused` matters only on a
+    /// shared shard, so the class is filed there when another one arrives.
+    fn charge_alone(&mut self, class: Class, charge: Charge) {
+        self.take_operations(class, charge.operations);
+        let queue = self.queues.get_mut(&class).expect("it has arrived");
+        self.paused.remove(&(queue.tag, class));
+        self.is_last_class_unfiled |= class.urgency != Urgency::Background;
+        queue.catch_up(self.clock);
+        queue.advance(charge.cost, self.clock);
+        self.clock = self.clock.max(queue.tag);
     }
 
     fn take_operations(&mut self, class: Class, operations: u32) {

@@ -62,7 +62,7 @@ pub(super) fn check_rename<V: View>(
         return if leaves { Err(Errno::EXDEV.into()) } else { Ok(Crossing::None) };
     }
     let growth = Growth { from: head.project, to, amount: head.charge() };
-    growth.require(txn).map(|()| Crossing::Charged(growth))
+    growth.require(txn).map(|_| Crossing::Charged(growth))
 }
 
 /// Checks a further name of a file in a directory of project `to`. EXDEV.

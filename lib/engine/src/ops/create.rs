@@ -46,8 +46,7 @@ pub(super) fn create_as<V: View>(txn: &mut Txn<'_, V>, create: &Create, identity
     let slot = check(create, &parent)?;
     let inherited = acl::inherit(txn, create, &parent)?;
     let from = if let Identity::Given { payer, .. } = identity { payer } else { ProjectId::NONE };
-    let growth = Growth { from, to: parent.project, amount: Amount::inodes(1) };
-    growth.require(txn)?;
+    let growth = Growth { from, to: parent.project, amount: Amount::inodes(1) }.require(txn)?;
     let id = match identity {
         Identity::Given { id, .. } => id,
         _ if txn.owns(slot) => txn.next_inode(slot)?.ok_or(Errno::ENOSPC)?,

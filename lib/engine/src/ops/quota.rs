@@ -52,9 +52,10 @@ impl Growth {
     }
 
     /// EDQUOT or `Short` unless it fits. Changes nothing.
-    pub fn require<V: View>(self, txn: &mut Txn<'_, V>) -> Result<(), OpError> {
+    pub fn require<V: View>(self, txn: &mut Txn<'_, V>) -> Result<AllowedGrowth, OpError> {
         let mut shortage = None;
-        for project in self.quotas(txn) {
+        let quotas = self.quotas(txn);
+        for &project in &quotas {
             if self.amount.fits_in(allowance(txn, project)?) {
                 continue;
             }
@@ -63,12 +64,24 @@ impl Growth {
             }
             shortage.get_or_insert(Shortage { project, most: self.amount, least: self.amount });
         }
-        shortage.map_or(Ok(()), |shortage| Err(OpError::Short(shortage)))
+        shortage.map_or(Ok(AllowedGrowth { quotas, amount: self.amount }), |shortage| Err(OpError::Short(shortage)))
     }
 
     /// Takes it from the allowances. The caller has checked that it fits.
     pub fn spend<V: View>(self, txn: &mut Txn<'_, V>) -> Result<(), EngineError> {
-        for project in self.quotas(txn) {
+        AllowedGrowth { quotas: self.quotas(txn), amount: self.amount }.spend(txn)
+    }
+}
+
+/// Growth that fits into the allowances of its quotas.
+pub(super) struct AllowedGrowth {
+    quotas: Vec<ProjectId>,
+    amount: Amount,
+}
+
+impl AllowedGrowth {
+    pub fn spend<V: View>(self, txn: &mut Txn<'_, V>) -> Result<(), EngineError> {
+        for project in self.quotas {
             debug_assert!(
                 self.amount.fits_in(allowance(txn, project)?),
                 "project {project} grows beyond its allowance"
