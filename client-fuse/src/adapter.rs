@@ -29,7 +29,7 @@ use tokio::runtime::Handle;
 
 use crate::convert::{dot_attr, errno, file_attr, file_type, header, set_time};
 use crate::features::{KernelOffer, Negotiation};
-use crate::gate::{RequestGate, RunningRequest};
+use crate::gate::RequestGate;
 use crate::host_memory::RecentOpeners;
 use crate::passthrough::BackingFiles;
 use crate::reply;
@@ -59,20 +59,15 @@ impl Adapter {
     }
 
     fn run(&self, req: &Request, kind: &'static str, work: impl Future<Output = ()> + Send + 'static) {
-        self.start(req, kind, self.gate.enter(req.request_id().0, false), work);
+        let running = self.gate.enter(req.request_id().0, false);
+        self.start(req, kind, work.map(|()| drop(running)));
     }
 
     /// Polls `work` once on this thread, where most requests finish or at least send their call.
     /// The runtime continues a request that must wait.
-    fn start(
-        &self,
-        req: &Request,
-        kind: &'static str,
-        running: Option<RunningRequest>,
-        work: impl Future<Output = ()> + Send + 'static,
-    ) {
+    fn start(&self, req: &Request, kind: &'static str, work: impl Future<Output = ()> + Send + 'static) {
         let work = Operation::begin(&CLIENT.operations, kind, ("thread", req.pid().into())).run(work);
-        pando_tasks::spawn_when_woken(&self.runtime, Box::pin(work.map(|()| drop(running))));
+        pando_tasks::spawn_when_woken(&self.runtime, Box::pin(work));
         self.gate.leave();
     }
 
@@ -88,7 +83,7 @@ impl Adapter {
         let (fs, header, work) = (self.fs.clone(), header(req), Box::pin(work));
         let can_run_again = matches!(effect, RequestEffect::Query | RequestEffect::PageRead | RequestEffect::Lock(_));
         let running = self.gate.enter(header.id, can_run_again);
-        self.start(req, kind, running, async move { fs.serve(header, effect, work, answer).await });
+        self.start(req, kind, async move { fs.serve(header, effect, work, answer).await; drop(running); });
     }
 }
 
@@ -267,7 +262,10 @@ impl Filesystem for Adapter {
             }
             None => {
                 let data = data.to_vec();
-                self.start(req, "write", running, async move { reply::written(reply, request.write(to, &data).await) });
+                self.start(req, "write", async move {
+                    reply::written(reply, request.write(to, &data).await);
+                    drop(running);
+                });
             }
         }
     }

@@ -83,7 +83,7 @@ pub async fn take_over(
     client: Client,
     path: &Path,
     options: MountOptions,
-    inherited: InheritedMount,
+    mut inherited: InheritedMount,
 ) -> Result<Mounted, MountError> {
     let failed = |error: io::Error| MountError::TakeOver { path: path.into(), reason: error.to_string() };
     let KernelConnection { root, negotiation, .. } = inherited.connection;

@@ -35,7 +35,9 @@ pub(crate) struct DeviceNotifier {
 pub(crate) fn write_message(mut device: &File, code: i32, request: u64, parts: &[&[u8]]) -> io::Result<()> {
     let length = 16 + parts.iter().map(|part| part.len()).sum::<usize>();
     let header: [&[u8]; 3] = [&(length as u32).to_ne_bytes(), &code.to_ne_bytes(), &request.to_ne_bytes()];
-    device.write(&[header.concat(), parts.concat()].concat()).map(drop)
+    let mut message = Vec::with_capacity(length);
+    header.iter().chain(parts).for_each(|part| message.extend_from_slice(part));
+    device.write(&message).map(drop)
 }
 
 /// Drops the attributes of an inode without a session. Layout: fuse_notify_inval_inode_out.

@@ -9,6 +9,8 @@ use std::io::{self, Write};
 use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
+use std::sync::Arc;
+use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use fuser::{Config, Session, SessionACL};
@@ -17,8 +19,9 @@ use pando_client::StoredFiles;
 use pando_client::mount_state::MountState;
 use pando_client::time_scale::scaled;
 use pando_types::InodeId;
-use pando_vfs::{KERNEL_ROOT, MountRestarts};
+use pando_vfs::{InheritedInodes, KERNEL_ROOT, MountRestarts};
 use serde::{Deserialize, Serialize};
+use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::adapter::Adapter;
@@ -35,8 +38,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// writers add fewer bytes than a pause uploads.
 const RESUME_TIME: Duration = Duration::from_millis(30);
 const QUIET_POLL_INTERVAL: Duration = Duration::from_millis(1);
-/// A successor needs about 6 s for each million, and the keeper ends it after 22 s.
-const INODES_MAX: usize = 1_500_000;
+/// About a quarter of a second.
+const DROPS_PER_THREAD_MAX: usize = 1 << 17;
 
 /// What the first process of a mount has settled with the kernel.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -53,13 +56,15 @@ pub struct InheritedMount {
     pub(crate) connection: KernelConnection,
     pub(crate) device: File,
     pub(crate) restarts: MountRestarts,
+    inodes: InheritedInodes,
+    dropping: Vec<JoinHandle<()>>,
     /// The client must connect with this.
     pub state: MountState,
 }
 
 impl InheritedMount {
-    /// Also drops all attributes that the kernel has cached, which stops every path walk. That
-    /// needs no server, and the leases of the last process end within seconds.
+    /// Also starts to drop the attributes that the kernel has cached, which stops path walks.
+    /// That needs no server, and the leases of the last process end within seconds.
     pub fn open(
         connection: KernelConnection,
         device: File,
@@ -68,10 +73,11 @@ impl InheritedMount {
     ) -> io::Result<InheritedMount> {
         let state = MountState::open(state)?;
         notifier::drop_attributes(&device, KERNEL_ROOT);
-        for inode in pando_vfs::inherited_inodes(&state).map_err(io::Error::other)? {
-            notifier::drop_attributes(&device, inode.0);
-        }
-        Ok(InheritedMount { connection, device, restarts, state })
+        let shared_device = Arc::new(device.try_clone()?);
+        let mut dropping = Vec::new();
+        let inodes = InheritedInodes::take(&state, |cached| dropping = start_dropping(&shared_device, &cached));
+        let inodes = inodes.map_err(io::Error::other)?;
+        Ok(InheritedMount { connection, device, restarts, inodes, dropping, state })
     }
 
     /// fuser starts a session only with a `FUSE_INIT`, which the kernel sends once. So it gets one
@@ -86,7 +92,11 @@ impl InheritedMount {
     }
 
     /// Restores the file system. Afterwards the session must run.
-    pub(crate) async fn restore(&self, adapter: &Adapter) -> io::Result<()> {
+    pub(crate) async fn restore(&mut self, adapter: &Adapter) -> io::Result<()> {
+        adapter.fs.inherit_kernel_caches(std::mem::take(&mut self.inodes)).map_err(io::Error::other)?;
+        for thread in self.dropping.drain(..) {
+            spawn_blocking(move || thread.join().expect("a notification does not panic")).await?;
+        }
         adapter.fs.take_over(self.restarts).await.map_err(io::Error::other)?;
         if let Some(local_copies) = adapter.fs.local_copies() {
             adapter.backings.inherit(local_copies).map_err(io::Error::other)?;
@@ -99,6 +109,16 @@ impl InheritedMount {
         self.state.finish_take_over();
         Ok(())
     }
+}
+
+/// Each inode takes a system call of about 2 µs, and there may be a million. No runtime runs yet.
+fn start_dropping(device: &Arc<File>, inodes: &[InodeId]) -> Vec<JoinHandle<()>> {
+    let mut threads = Vec::new();
+    for part in inodes.chunks(DROPS_PER_THREAD_MAX).map(<[InodeId]>::to_vec) {
+        let device = device.clone();
+        threads.push(thread::spawn(move || part.iter().for_each(|inode| notifier::drop_attributes(&device, inode.0))));
+    }
+    threads
 }
 
 /// While this lives, the process can be killed, and no program notices. Dropping it serves on.
@@ -114,7 +134,6 @@ pub(crate) async fn pause(adapter: &Adapter, mountpoint: &Path) -> Result<Paused
     if !client.mount_state().is_complete() {
         return Err("the mount's state was too large to be saved".into());
     }
-    check_inodes(adapter.fs.kernel_inodes())?;
     let deadline = Instant::now() + scaled(HAND_OVER_TIME_MAX);
     let slow_store = "the written bytes are not stored in time";
     timeout_at(deadline, client.store_buffers()).await.map_err(|_| slow_store)?.map_err(|error| error.detail)?;
@@ -145,29 +164,10 @@ pub(crate) async fn pause(adapter: &Adapter, mountpoint: &Path) -> Result<Paused
     }
 }
 
-fn check_inodes(count: usize) -> Result<(), String> {
-    if count > INODES_MAX {
-        let advice = "free them with `sysctl vm.drop_caches=2`, and try again";
-        return Err(format!("the kernel caches {count} of its inodes, too many to pass on in time; {advice}"));
-    }
-    Ok(())
-}
-
 /// Gives each of fuser's threads a request, after which it stops at the gate.
 fn wake_threads(mountpoint: &Path) {
     for _ in 0..LOOP_THREADS {
         let path = mountpoint.to_owned();
-        tokio::task::spawn_blocking(move || nix::sys::statvfs::statvfs(&path).is_ok());
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn hand_over_is_refused_if_the_successor_would_run_out_of_time() {
-        assert_eq!(check_inodes(1_000_000), Ok(()));
-        assert!(check_inodes(3_000_000).unwrap_err().contains("vm.drop_caches=2"));
+        spawn_blocking(move || nix::sys::statvfs::statvfs(&path).is_ok());
     }
 }

@@ -70,12 +70,15 @@ def test_cached_names_and_attributes_are_dropped_and_inner_mounts_stay(mount, ot
     (other / "moves").touch()
     subprocess.run(["mount", "-t", "tmpfs", "none", mount.point / "inner"], check=True)
     names = [mount.point / name for name in ("grows", "moves", "moved")]
+    without_handle = os.open(names[0], os.O_PATH)
     for _ in range(5):
         assert [name.exists() for name in names] == [True, True, False]
         time.sleep(0.05)
     restart(mount)
     (other / "grows").write_text("abc")
     (other / "moves").rename(other / "moved")
+    assert os.fstat(without_handle).st_size == 3
+    os.close(without_handle)
     assert [name.exists() for name in names] == [True, False, True]
     assert names[0].stat().st_size == 3
     subprocess.run(["umount", mount.point / "inner"], check=True)

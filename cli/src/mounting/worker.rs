@@ -26,6 +26,8 @@ use crate::mounting::flags::MountFlags;
 use crate::mounting::target::MountTarget;
 use crate::{log, output};
 
+const DATA_DIRECTORY: &str = "the data directory";
+
 /// The settings that only a new mount can change, by their names in a message.
 #[derive(Serialize, Deserialize)]
 pub struct FixedSettings(BTreeMap<String, String>);
@@ -59,7 +61,7 @@ impl FixedSettings {
         let text = |path: &Path| PathBuf::from_iter(path.components()).to_string_lossy().into_owned();
         let settings = [
             ("the mounted directory", text(&Path::new("/").join(directory))),
-            ("the data directory", data.map(text).unwrap_or_default()),
+            (DATA_DIRECTORY, data.map(text).unwrap_or_default()),
             ("--staging", text(&staging)),
             ("--all-squash", options.squash.is_some_and(|squash| squash.everybody).to_string()),
             ("-o ro", has(Restriction::ReadOnly)),
@@ -88,8 +90,15 @@ pub fn begin(mountpoint: &Path, settings: &FixedSettings) -> anyhow::Result<(Mou
     let details = MountDetails::deserialize(&mount.details).ok();
     let details = details.filter(|details| details.state_version == mount_state::VERSION.number);
     let details = details.context("this version cannot read the state of the running one; unmount, and mount again")?;
+    let has_server = |settings: &FixedSettings| settings.0.get(DATA_DIRECTORY).is_some_and(|path| !path.is_empty());
+    ensure!(has_server(settings) || !has_server(&details.settings), "`pando up` has made it; use `pando up --replace`");
     for (name, value) in &details.settings.0 {
-        ensure!(settings.0.get(name) == Some(value), "{name} must stay as at the start; to change it, mount again");
+        let way = if name.starts_with("-o ") {
+            "repeat the first -o options, and change them by a remount"
+        } else {
+            "to change it, mount again"
+        };
+        ensure!(settings.0.get(name) == Some(value), "{name} must stay as at the start; {way}");
     }
     let point = MountTarget::inherited(mount.point.clone().into());
     Ok((point, Some(Succession { mount, details, log: log.map(Into::into), must_check })))

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use ahash::RandomState;
 use dashmap::{DashMap, DashSet};
 use pando_metaclient::clock::now;
 use pando_metaclient::mount_state::MountState;
@@ -98,9 +99,9 @@ pub(crate) struct Files {
     signals: Mutex<MemorySignals>,
     pub(super) table: Arc<OpenTable>,
     pub(crate) losses: Arc<Losses>,
-    pub(super) handles: DashMap<HandleId, Arc<FileHandle>>,
+    pub(super) handles: DashMap<HandleId, Arc<FileHandle>, RandomState>,
     /// The handles of a predecessor that cannot go on.
-    pub(super) broken_handles: DashSet<HandleId>,
+    pub(super) broken_handles: DashSet<HandleId, RandomState>,
     last_handle: Arc<AtomicU64>,
     pub(super) mount_state: MountState,
     pub(super) uploads: Arc<TransferWindow>,
@@ -157,8 +158,8 @@ impl Files {
             signals: Mutex::default(),
             table: Arc::default(),
             losses: Arc::new(Losses::new(buffers.state.clone(), last_handle.clone())),
-            handles: DashMap::new(),
-            broken_handles: DashSet::new(),
+            handles: DashMap::default(),
+            broken_handles: DashSet::default(),
             last_handle,
             mount_state: buffers.state.clone(),
             uploads,
@@ -285,7 +286,7 @@ impl Files {
         let has_changes = handle.mode.write && !file.is_clean() && !file.is_failing();
         if has_changes && !self.table.is_orphan(inode) && !self.table.is_closing(inode) {
             // The failure is logged. There is no handle left to report it to.
-            let _ = self.commit(&file).await;
+            let _ = Box::pin(self.commit(&file)).await;
         }
         if !file.is_clean() {
             self.kernel_versions.remove(&inode);

@@ -6,6 +6,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
+use ahash::RandomState;
 use pando_types::InodeId;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
@@ -20,7 +21,7 @@ pub(crate) struct OpenTable {
 
 #[derive(Default)]
 struct TableState {
-    open: HashMap<InodeId, OpenInode>,
+    open: HashMap<InodeId, OpenInode, RandomState>,
     /// The open inodes whose `closing` is not 0.
     closing: BTreeSet<InodeId>,
     /// The inodes that are being unlinked. Dropping a sender wakes the waiting opens.

@@ -19,6 +19,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use ahash::RandomState;
 use dashmap::DashMap;
 use pando_metaclient::{BootInstant, Meta};
 use pando_types::delegation::Delivery;
@@ -43,7 +44,7 @@ pub(crate) struct Delegations {
     /// Acts for no user: one delivery may hold the changes of several.
     meta: Meta,
     /// The delegation that caches each inode.
-    by_inode: DashMap<InodeId, Arc<HeldDelegation>>,
+    by_inode: DashMap<InodeId, Arc<HeldDelegation>, RandomState>,
     /// The length of `by_inode`, whose own `len` would lock every part of the map.
     inode_count: AtomicUsize,
     roots: Mutex<BTreeMap<InodeId, Arc<HeldDelegation>>>,
@@ -56,7 +57,7 @@ pub(crate) struct Delegations {
 impl Delegations {
     pub(crate) fn new(meta: Meta) -> Delegations {
         Delegations {
-            by_inode: DashMap::new(),
+            by_inode: DashMap::default(),
             inode_count: AtomicUsize::new(0),
             roots: Mutex::default(),
             lost: Arc::new(LostChanges::new(meta.mount_state().clone())),

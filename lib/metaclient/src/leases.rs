@@ -11,6 +11,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use ahash::RandomState;
 use dashmap::DashMap;
 use pando_types::holdings::Declaration;
 use pando_types::limits::{DELEGATION_TTL_MS, LEASE_MS};
@@ -49,10 +50,10 @@ impl Moment {
 pub struct HeldLeases {
     clock: AtomicU64,
     recall_count: AtomicU64,
-    held: DashMap<InodeId, HeldLease>,
+    held: DashMap<InodeId, HeldLease, RandomState>,
     swept: Mutex<Option<Instant>>,
     /// For each shard, when the last answered poll was sent.
-    confirmed: DashMap<ShardId, BootInstant>,
+    confirmed: DashMap<ShardId, BootInstant, RandomState>,
     enabled: AtomicBool,
     attachments: DashMap<ShardId, Attachment>,
     pub(crate) holdings: Mutex<OwnHoldings>,

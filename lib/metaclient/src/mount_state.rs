@@ -10,6 +10,7 @@
 
 mod arena;
 
+use std::cell::Cell;
 use std::collections::HashMap;
 use std::fs::File;
 use std::io;
@@ -31,6 +32,13 @@ pub const VERSION: &FormatVersion = Format::MountState.only();
 const STATE_BYTES_MAX: u64 = 2 << 30;
 /// Each process may use this many bits for its handles and other numbers.
 const NUMBER_BITS: u32 = 40;
+/// Only the rare records of whole deliveries and hand-overs are larger.
+const BUFFER_BYTES_MAX: usize = 4096;
+
+thread_local! {
+    /// A create saves several records, and an allocation costs as much as encoding one.
+    static BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
+}
 
 /// What a record describes. The numbers are part of the format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -139,29 +147,25 @@ impl MountState {
     /// Replaces the content of a record in one step.
     pub fn save<T: Saved>(&self, record: &mut StateRecord, value: impl FnOnce() -> T) {
         let Some(shared) = &self.0 else { return };
-        let bytes = codec::encode(VERSION, &value());
+        let bytes = codec::encode_into(BUFFER.take(), VERSION, &value());
         let replaced = record.0.as_ref().map(|(_, cell)| *cell);
-        let Some(cell) = shared.records.lock().arena.write(T::KIND as u8, &bytes, replaced) else { return };
+        let cell = shared.records.lock().arena.write(T::KIND as u8, &bytes, replaced);
+        if bytes.capacity() <= BUFFER_BYTES_MAX {
+            BUFFER.set(bytes);
+        }
+        let Some(cell) = cell else { return };
         record.0.get_or_insert_with(|| (shared.clone(), cell)).1 = cell;
-    }
-
-    /// The predecessor's records of one kind, which stay to be inherited.
-    pub fn peek<T: Saved>(&self) -> Result<Vec<T>, FsError> {
-        let Some(shared) = &self.0 else { return Ok(Vec::new()) };
-        let records = shared.records.lock();
-        let cells = records.inherited.get(&(T::KIND as u8)).into_iter().flatten();
-        let values = cells.map(|cell| codec::decode(Format::MountState, records.arena.content(*cell)));
-        let values: Result<Vec<T>, _> = values.collect();
-        values.map_err(|error| FsError::bug(format!("a mount's record of kind {:?} is unreadable: {error}", T::KIND)))
     }
 
     /// Takes the predecessor's records of one kind, in no particular order.
     pub fn inherit<T: Saved>(&self) -> Result<Vec<(T, StateRecord)>, FsError> {
-        let Some(shared) = &self.0 else { return Ok(Vec::new()) };
-        let values = self.peek()?;
-        let cells = shared.records.lock().inherited.remove(&(T::KIND as u8)).unwrap_or_default();
-        let records = cells.into_iter().map(|cell| StateRecord(Some((shared.clone(), cell))));
-        Ok(values.into_iter().zip(records).collect())
+        self.inherit_unread(T::KIND).map(|record| Ok((record.read()?, record))).collect()
+    }
+
+    /// Like [`MountState::inherit`], for records that are too many to hold their contents at once.
+    pub fn inherit_unread(&self, kind: StateKind) -> impl ExactSizeIterator<Item = StateRecord> {
+        let cells = self.0.as_ref().and_then(|shared| shared.records.lock().inherited.remove(&(kind as u8)));
+        cells.unwrap_or_default().into_iter().map(|cell| StateRecord(self.0.clone().zip(Some(cell))))
     }
 
     /// Removes the records that were dropped so far. Call it before the first request.
@@ -176,6 +180,17 @@ impl MountState {
 }
 
 impl StateRecord {
+    pub fn exists(&self) -> bool {
+        self.0.is_some()
+    }
+
+    /// The content of a record that exists.
+    pub fn read<T: Saved>(&self) -> Result<T, FsError> {
+        let (shared, cell) = self.0.as_ref().expect("the record exists");
+        let value = codec::decode(Format::MountState, shared.records.lock().arena.content(*cell));
+        value.map_err(|error| FsError::bug(format!("a mount's record of kind {:?} is unreadable: {error}", T::KIND)))
+    }
+
     pub fn remove(&mut self) {
         let Some((shared, cell)) = self.0.take() else { return };
         let mut records = shared.records.lock();
@@ -211,7 +226,8 @@ mod tests {
         drop(state.add(|| "dropped".to_owned()));
         state.save(&mut kept, || "long".repeat(100));
         let next = successor(&state);
-        assert_eq!(next.peek::<String>().unwrap(), ["long".repeat(100)]);
+        let contents = Vec::from_iter(next.inherit::<String>().unwrap().into_iter().map(|(content, _)| content));
+        assert_eq!(contents, ["long".repeat(100)]);
         assert!(next.first_number() > state.first_number());
     }
 
@@ -223,6 +239,6 @@ mod tests {
         let second = successor(&state);
         assert_eq!(second.inherit::<String>().unwrap().len(), 1);
         second.finish_take_over();
-        assert!(successor(&state).peek::<String>().unwrap().is_empty());
+        assert!(successor(&state).inherit::<String>().unwrap().is_empty());
     }
 }

@@ -284,9 +284,11 @@ mod tests {
         let segment = session.segment_id(SlotId(0));
         session.mark_joined(ShardId(3));
 
-        let next = MountState::open(state.file().unwrap().try_clone().unwrap()).unwrap();
+        let successor = || MountState::open(state.file().unwrap().try_clone().unwrap()).unwrap();
+        let next = successor();
+        let (saved, _) = successor().inherit::<SavedSession>().unwrap().remove(0);
         let version = crate::mount_state::VERSION;
-        assert_eq!(pando_types::codec::encode(version, &next.peek::<SavedSession>().unwrap()[0]), version.golden);
+        assert_eq!(pando_types::codec::encode(version, &saved), version.golden);
         let continued = ClientSession::inherit(&next).unwrap().unwrap();
         let _resumed = continued.resume_op(op.id()).unwrap();
         let later = continued.try_begin().unwrap();

@@ -40,7 +40,12 @@ pub enum DecodeError {
 
 /// Encodes a value in one version of its format.
 pub fn encode<T: Serialize + ?Sized>(version: &FormatVersion, value: &T) -> Vec<u8> {
-    let mut buffer = Vec::with_capacity(USUAL_BYTES);
+    encode_into(Vec::with_capacity(USUAL_BYTES), version, value)
+}
+
+/// Like [`encode`], but reuses the memory of `buffer`.
+pub fn encode_into<T: Serialize + ?Sized>(mut buffer: Vec<u8>, version: &FormatVersion, value: &T) -> Vec<u8> {
+    buffer.clear();
     buffer.push(version.number);
     let encoded = with_level(version.level, || postcard::to_extend(value, buffer));
     encoded.expect("writing to memory cannot fail")

@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use ahash::RandomState;
 use dashmap::{DashMap, DashSet};
 use pando_client::mount_state::StateRecord;
 use pando_client::{Client, HandleId};
@@ -84,7 +85,7 @@ pub struct Vfs {
     /// `None` if the mount does not use passthrough.
     local_copies: Option<LocalCopies>,
     /// The append handles. Pages of shared mappings must not be written through them.
-    appending: DashSet<HandleId>,
+    appending: DashSet<HandleId, RandomState>,
     executing_files: ExecutingFiles,
     ledger: LockLedger,
     interrupts: Interrupts,
@@ -96,7 +97,7 @@ pub struct Vfs {
     /// One permit for each read-ahead that may wait for a byte limit.
     limited_read_aheads: tokio::sync::Semaphore,
     /// What a successor needs of each file handle.
-    handle_records: DashMap<u64, StateRecord>,
+    handle_records: DashMap<u64, StateRecord, RandomState>,
     repeats: repeats::RepeatedRequests,
     restarts: OnceLock<MountRestarts>,
 }
@@ -117,7 +118,7 @@ impl Vfs {
             kernel_cache: KernelCache::new(state.clone()),
             pages: PageCache::default(),
             local_copies: config.passthrough.then(LocalCopies::default),
-            appending: DashSet::new(),
+            appending: DashSet::default(),
             executing_files: ExecutingFiles::default(),
             ledger: LockLedger::new(state),
             interrupts: Interrupts::default(),
@@ -126,7 +127,7 @@ impl Vfs {
             read_ahead_bytes: AtomicU64::new(0),
             ticket_issuer: OnceLock::new(),
             limited_read_aheads: tokio::sync::Semaphore::new(crate::limits::LIMITED_READ_AHEADS_MAX),
-            handle_records: DashMap::new(),
+            handle_records: DashMap::default(),
             repeats: repeats::RepeatedRequests::default(),
             restarts: OnceLock::new(),
             config,

@@ -1,21 +1,28 @@
 //! The inodes that the kernel knows: their lookup counts and the attributes last sent for them.
 //!
+//! Not here: what a successor inherits of them (`inodes/saved.rs`).
+//!
 //! Invariants:
 //! - A record exists exactly as long as the kernel refers to its inode, so the kernel's inode cache
 //!   bounds the table.
 //! - A record is only a hint, but it is never older than the kernel's own copy.
 
+pub(crate) mod saved;
+
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use ahash::RandomState;
 use dashmap::DashMap;
+use dashmap::mapref::one::{Ref, RefMut};
 use pando_client::Moment;
-use pando_client::mount_state::{MountState, Saved, StateKind, StateRecord};
+use pando_client::mount_state::{MountState, StateRecord};
 use pando_types::attr::MODE_SETGID;
-use pando_types::{Attr, FileKind, FileName, FsError, InodeId, Timestamp, XattrName};
+use pando_types::{Attr, FileKind, FileName, InodeId, Timestamp, XattrName};
 use serde::{Deserialize, Serialize};
 
 use crate::calling_thread::ThreadId;
+use saved::{KernelSecond, UnrestoredInodes};
 
 /// Extended attributes that are nearly always absent, and that the kernel itself reads at every
 /// exec, permission check or truncation.
@@ -23,7 +30,7 @@ const ASKED_BY_KERNEL: [&[u8]; 3] = [b"security.capability", b"system.posix_acl_
 
 /// The table of the inodes that the kernel knows.
 pub(crate) struct Inodes {
-    table: DashMap<InodeId, KernelInode>,
+    table: DashMap<InodeId, KernelInode, RandomState>,
     /// The last name of each file, if the kernel can forget inodes only by name.
     file_names: OnceLock<DashMap<InodeId, FileName>>,
     /// The position at which the next [`Inodes::excess`] starts.
@@ -31,23 +38,7 @@ pub(crate) struct Inodes {
     /// The directory that is mounted.
     pub(crate) root: InodeId,
     state: MountState,
-}
-
-#[derive(Serialize, Deserialize)]
-struct SavedInode {
-    inode: InodeId,
-    lookups: u64,
-    parent: Option<InodeId>,
-    directory: Option<Box<Directory>>,
-}
-
-impl Saved for SavedInode {
-    const KIND: StateKind = StateKind::Inode;
-}
-
-/// The inodes that the kernel has learned from earlier processes of the mount.
-pub fn inherited_inodes(state: &MountState) -> Result<impl Iterator<Item = InodeId>, FsError> {
-    Ok(state.peek::<SavedInode>()?.into_iter().map(|saved| saved.inode))
+    unrestored: UnrestoredInodes,
 }
 
 struct KernelInode {
@@ -73,6 +64,8 @@ struct KernelInode {
     /// The threads that were sent cacheable attributes since `changed`.
     recipients: Recipients,
     directory: Option<Box<Directory>>,
+    /// From then on the kernel has no valid attributes that depend on a lease.
+    cached_until: KernelSecond,
     saved: StateRecord,
 }
 
@@ -133,18 +126,9 @@ impl KernelInode {
             changed: Moment::FIRST,
             recipients: Recipients::Nobody,
             directory: None,
+            cached_until: KernelSecond::default(),
             saved: StateRecord::default(),
         }
-    }
-
-    fn save(&mut self, state: &MountState, inode: InodeId) {
-        let parent = self.summary.parent.map(|(parent, _)| parent);
-        state.save(&mut self.saved, || SavedInode {
-            inode,
-            lookups: self.lookups,
-            parent,
-            directory: self.directory.clone(),
-        });
     }
 
     fn note(&mut self, attr: &Attr) {
@@ -171,26 +155,32 @@ impl KernelInode {
 impl Inodes {
     /// A table with the root, which the kernel knows without having looked it up.
     pub(crate) fn new(root: InodeId, state: MountState) -> Inodes {
-        let table = DashMap::new();
+        let table = DashMap::default();
         table.insert(root, KernelInode::new(1));
-        Inodes { table, file_names: OnceLock::new(), prune_cursor: AtomicUsize::new(0), root, state }
+        Inodes {
+            table,
+            file_names: OnceLock::new(),
+            prune_cursor: AtomicUsize::new(0),
+            root,
+            state,
+            unrestored: UnrestoredInodes::default(),
+        }
     }
 
-    /// Takes the inodes of a predecessor, and passes each to `found`. No lease covers them.
-    pub(crate) fn inherit(&self, found: impl Fn(InodeId)) -> Result<(), FsError> {
-        for (SavedInode { inode, lookups, parent, directory }, saved) in self.state.inherit()? {
-            let kind = if directory.is_some() { FileKind::Directory } else { FileKind::File };
-            let parent = parent.map(|parent| (parent, Moment::FIRST));
-            let summary = InodeSummary { kind, nlink: 0, setgid: None, parent };
-            self.table.insert(inode, KernelInode { summary, directory, saved, ..KernelInode::new(lookups) });
-            found(inode);
-        }
-        Ok(())
+    fn record(&self, inode: InodeId) -> Option<Ref<'_, InodeId, KernelInode>> {
+        self.restore(inode);
+        self.table.get(&inode)
+    }
+
+    fn record_mut(&self, inode: InodeId) -> Option<RefMut<'_, InodeId, KernelInode>> {
+        self.restore(inode);
+        self.table.get_mut(&inode)
     }
 
     /// Counts a lookup before its reply is sent. `dentry` is (parent, name), or `None` for `.` and
     /// `..`. Returns whether this is the first lookup.
     pub(crate) fn count_lookup(&self, attr: &Attr, dentry: Option<(InodeId, &FileName)>, since: Moment) -> bool {
+        self.restore(attr.inode);
         let mut record = self.table.entry(attr.inode).or_insert_with(|| KernelInode::new(0));
         record.note(attr);
         record.looked_up = since;
@@ -221,53 +211,53 @@ impl Inodes {
 
     /// Records attributes before they are sent to the kernel.
     pub(crate) fn note_attr(&self, attr: &Attr) {
-        if let Some(mut record) = self.table.get_mut(&attr.inode) {
+        if let Some(mut record) = self.record_mut(attr.inode) {
             record.note(attr);
         }
     }
 
     /// Records the setgid bit of attributes that are not sent to the kernel.
     pub(crate) fn note_setgid(&self, attr: &Attr) {
-        if let Some(mut record) = self.table.get_mut(&attr.inode) {
+        if let Some(mut record) = self.record_mut(attr.inode) {
             record.summary.setgid = setgid(attr);
         }
     }
 
     /// If the kernel was last told that `uid` owns the inode: a moment before that was read.
     pub(crate) fn owned_since(&self, inode: InodeId, uid: u32) -> Option<Moment> {
-        self.table.get(&inode).filter(|record| record.owner == uid).map(|record| record.looked_up)
+        self.record(inode).filter(|record| record.owner == uid).map(|record| record.looked_up)
     }
 
     /// Whether `uid` was the owner before the present one. True only once.
     pub(crate) fn take_former_owner(&self, inode: InodeId, uid: u32) -> bool {
-        self.table
-            .get_mut(&inode)
-            .is_some_and(|mut record| record.former_owner.take_if(|former| *former == uid).is_some())
+        self.record_mut(inode).is_some_and(|mut record| record.former_owner.take_if(|former| *former == uid).is_some())
     }
 
     /// After a `chown` on this mount, whose result the kernel has before its next check.
     pub(crate) fn forget_former_owner(&self, inode: InodeId) {
-        if let Some(mut record) = self.table.get_mut(&inode) {
+        if let Some(mut record) = self.record_mut(inode) {
             record.former_owner = None;
         }
     }
 
     /// Whether the kernel may have a smaller size than this.
     pub(crate) fn has_grown(&self, attr: &Attr) -> bool {
-        self.table.get(&attr.inode).is_some_and(|record| record.has_grown || attr.size > record.size)
+        self.record(attr.inode).is_some_and(|record| record.has_grown || attr.size > record.size)
     }
 
     /// Records that `thread` is sent cacheable attributes. Returns false instead if this mount has
     /// changed the inode after `since`.
     pub(crate) fn allow_caching(&self, inode: InodeId, since: Moment, thread: Option<ThreadId>) -> bool {
-        let record = self.table.get_mut(&inode).filter(|record| record.changed <= since);
-        record.map(|mut record| record.recipients = record.recipients.and(thread)).is_some()
+        let Some(mut record) = self.record_mut(inode).filter(|record| record.changed <= since) else { return false };
+        record.recipients = record.recipients.and(thread);
+        record.save_as_cached(&self.state, inode);
+        true
     }
 
     /// Records that `thread` has changed the inode. Returns whether another thread may still
     /// receive a reply from before the change.
     pub(crate) fn note_changed(&self, inode: InodeId, now: Moment, thread: Option<ThreadId>) -> bool {
-        self.table.get_mut(&inode).is_some_and(|mut record| {
+        self.record_mut(inode).is_some_and(|mut record| {
             record.changed = record.changed.max(now);
             match std::mem::replace(&mut record.recipients, Recipients::Nobody) {
                 Recipients::Nobody => false,
@@ -279,7 +269,7 @@ impl Inodes {
 
     /// Records that this mount has renamed the inode.
     pub(crate) fn note_moved(&self, inode: InodeId, parent: InodeId, name: &FileName, since: Moment) {
-        if let Some(mut record) = self.table.get_mut(&inode) {
+        if let Some(mut record) = self.record_mut(inode) {
             self.note_name(inode, &record, name);
             record.set_dentry(parent, name, since);
             record.save(&self.state, inode);
@@ -288,21 +278,19 @@ impl Inodes {
 
     /// Records that this mount has removed a name of a file, which may have other names.
     pub(crate) fn note_unlinked(&self, inode: InodeId) {
-        if let Some(mut record) = self.table.get_mut(&inode).filter(|record| record.summary.kind != FileKind::Directory)
-        {
+        if let Some(mut record) = self.record_mut(inode).filter(|record| record.summary.kind != FileKind::Directory) {
             record.summary.parent = None;
             record.save(&self.state, inode);
         }
     }
 
     pub(crate) fn summary(&self, inode: InodeId) -> Option<InodeSummary> {
-        self.table.get(&inode).map(|record| record.summary)
+        self.record(inode).map(|record| record.summary)
     }
 
     /// Whether size, mtime or version differ from those last sent. True for an unknown inode.
     pub(crate) fn differs(&self, attr: &Attr) -> bool {
-        self.table
-            .get(&attr.inode)
+        self.record(attr.inode)
             .is_none_or(|record| (record.size, record.mtime, record.version) != (attr.size, attr.mtime, attr.version))
     }
 
@@ -313,7 +301,7 @@ impl Inodes {
 
     /// The attributes of a directory that were last sent to the kernel.
     pub(crate) fn last_directory_attr(&self, inode: InodeId) -> Option<Attr> {
-        self.table.get(&inode).and_then(|record| Some(record.directory.as_ref()?.last.clone()))
+        self.record(inode).and_then(|record| Some(record.directory.as_ref()?.last.clone()))
     }
 
     /// Subtracts lookups. Returns whether none is left.
@@ -328,12 +316,13 @@ impl Inodes {
             }
             record.lookups == 0
         };
+        self.restore(inode);
         inode != self.root && self.table.remove_if_mut(&inode, subtract).is_some()
     }
 
     /// The number of inodes that the kernel refers to.
     pub(crate) fn len(&self) -> usize {
-        self.table.len()
+        self.table.len() + self.unrestored.count()
     }
 
     /// Chooses as many inodes as the table has above `inodes_max`. Each call chooses different
@@ -347,50 +336,50 @@ impl Inodes {
 
     /// The directory in which an inode was last seen.
     pub(crate) fn parent(&self, inode: InodeId) -> Option<InodeId> {
-        self.table.get(&inode).and_then(|record| record.summary.parent).map(|(parent, _)| parent)
+        self.record(inode).and_then(|record| record.summary.parent).map(|(parent, _)| parent)
     }
 
     /// The parent and the name by which the kernel knows a directory.
     pub(crate) fn dentry(&self, directory: InodeId) -> Option<(InodeId, FileName)> {
-        let record = self.table.get(&directory)?;
+        let record = self.record(directory)?;
         Some((record.summary.parent?.0, record.directory.as_ref()?.name.clone()?))
     }
 
     /// When the server last reported this extended attribute absent.
     pub(crate) fn xattr_absent_since(&self, inode: InodeId, name: &XattrName) -> Option<Moment> {
-        self.table.get(&inode).and_then(|record| record.no_xattrs.or_else(|| record.absent[kernel_xattr_index(name)?]))
+        self.record(inode).and_then(|record| record.no_xattrs.or_else(|| record.absent[kernel_xattr_index(name)?]))
     }
 
     /// When the server last reported that the inode has no extended attributes.
     pub(crate) fn no_xattrs_since(&self, inode: InodeId) -> Option<Moment> {
-        self.table.get(&inode)?.no_xattrs
+        self.record(inode)?.no_xattrs
     }
 
     /// Records that the inode had no extended attributes, unless this mount has changed it after
     /// `since`.
     pub(crate) fn note_no_xattrs(&self, inode: InodeId, since: Moment) {
-        if let Some(mut record) = self.table.get_mut(&inode).filter(|record| record.changed <= since) {
+        if let Some(mut record) = self.record_mut(inode).filter(|record| record.changed <= since) {
             record.no_xattrs = Some(since);
         }
     }
 
     /// The counter to pass to [`Inodes::note_xattr_absent`]. Read it before asking the server.
     pub(crate) fn xattr_changes(&self, inode: InodeId) -> u64 {
-        self.table.get(&inode).map_or(0, |record| record.xattr_changes)
+        self.record(inode).map_or(0, |record| record.xattr_changes)
     }
 
     /// Records that an extended attribute is absent, unless a change began after `changes` was
     /// read.
     pub(crate) fn note_xattr_absent(&self, inode: InodeId, name: &XattrName, changes: u64, since: Moment) {
         let Some(at) = kernel_xattr_index(name) else { return };
-        if let Some(mut record) = self.table.get_mut(&inode).filter(|record| record.xattr_changes == changes) {
+        if let Some(mut record) = self.record_mut(inode).filter(|record| record.xattr_changes == changes) {
             record.absent[at] = Some(since);
         }
     }
 
     /// Forgets which extended attributes are absent. Call it before and after changing them.
     pub(crate) fn invalidate_xattrs(&self, inode: InodeId) {
-        if let Some(mut record) = self.table.get_mut(&inode) {
+        if let Some(mut record) = self.record_mut(inode) {
             (record.absent, record.no_xattrs) = ([None; 3], None);
             record.xattr_changes += 1;
         }

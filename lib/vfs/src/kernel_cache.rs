@@ -17,6 +17,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use ahash::RandomState;
 use dashmap::{DashMap, DashSet};
 use pando_client::Keeper;
 use pando_client::mount_state::{MountState, Saved, StateKind, StateRecord};
@@ -46,6 +47,10 @@ const STALL_TIME_MAX: Duration = Duration::from_millis(50);
 const SECOND_DROP_DELAY: Duration = Duration::from_millis(100);
 /// The most directories of one recall whose names are dropped at once. Each takes a thread.
 const THREADS_MAX: usize = 64;
+/// The same after a take-over, which needs the processors for the requests that have piled up.
+const INHERITED_THREADS_MAX: usize = 1;
+/// Waking a path walk costs more than dropping a name, so it learns of progress only this often.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(1);
 /// The most inodes in one prune notification.
 const PRUNE_BATCH_MAX: usize = 1024;
 
@@ -80,7 +85,7 @@ pub(crate) struct KernelCache(Arc<CacheState>);
 
 #[derive(Default)]
 struct CacheState {
-    records: DashMap<InodeId, LeaseRecords>,
+    records: DashMap<InodeId, LeaseRecords, RandomState>,
     record_count: AtomicUsize,
     /// The directories whose names are being dropped.
     dropping: Mutex<HashMap<InodeId, PendingDrops>>,
@@ -120,7 +125,7 @@ struct LeaseRecords {
 #[derive(Default)]
 struct CachedItems {
     names: Names,
-    inodes: HashSet<InodeId>,
+    inodes: HashSet<InodeId, RandomState>,
 }
 
 impl CachedItems {
@@ -129,7 +134,16 @@ impl CachedItems {
     }
 }
 
+/// The names of one directory that are being dropped.
+#[derive(Default)]
+struct StaleNames {
+    names: Vec<Box<[u8]>>,
+    records: Vec<StateRecord>,
+}
+
+#[derive(Default)]
 struct PendingDrops {
+    is_awaited: watch::Sender<bool>,
     progress: watch::Sender<()>,
     rounds: usize,
 }
@@ -163,11 +177,17 @@ impl KernelCache {
 
     /// Starts to drop the names that the kernel has cached under the leases of a predecessor.
     pub(crate) fn drop_inherited_names(&self) -> Result<(), FsError> {
-        let mut all = HashSet::new();
-        for (SavedNames { parent, names }, _) in self.0.mount_state.inherit()? {
-            all.extend(names.into_iter().map(|name| (parent, name)));
+        let mut directories: HashMap<InodeId, StaleNames> = HashMap::new();
+        for record in self.0.mount_state.inherit_unread(SavedNames::KIND) {
+            let SavedNames { parent, names } = record.read()?;
+            let stale = directories.entry(parent).or_default();
+            stale.names.extend(names);
+            stale.records.push(record);
         }
-        self.drop_names(all);
+        let threads = Arc::new(Semaphore::new(INHERITED_THREADS_MAX));
+        for (directory, stale) in directories {
+            self.start_dropping(directory, stale, threads.clone());
+        }
         Ok(())
     }
 
@@ -300,8 +320,12 @@ impl KernelCache {
 
     /// Waits until the pending names of a directory are dropped, or until that stalls.
     pub(crate) async fn wait_for_drops(&self, directory: InodeId) {
-        let progress = self.0.dropping.lock().get(&directory).map(|dropping| dropping.progress.subscribe());
-        let Some(mut progress) = progress else { return };
+        let mut progress = {
+            let dropping = self.0.dropping.lock();
+            let Some(pending) = dropping.get(&directory) else { return };
+            pending.is_awaited.send_replace(true);
+            pending.progress.subscribe()
+        };
         while let Ok(Ok(())) = tokio::time::timeout(STALL_TIME_MAX, progress.changed()).await {}
     }
 
@@ -311,40 +335,46 @@ impl KernelCache {
         for (parent, name) in names {
             directories.entry(parent).or_default().push(name);
         }
-        let Some(kernel) = self.0.kernel.get().cloned().filter(|_| !directories.is_empty()) else { return };
-        self.begin_dropping(&kernel, &directories);
-        // One task for each directory, because a request may hold a directory's lock for a long
-        // time.
         let threads = Arc::new(Semaphore::new(THREADS_MAX));
         for (directory, names) in directories {
-            let cache = self.clone();
-            let threads = threads.clone();
             let record = self.0.mount_state.add(|| SavedNames { parent: directory, names: names.clone() });
-            let directory = Arc::new(ByDirectory::from([(directory, names)]));
-            tokio::spawn(async move {
-                let _record = record;
-                let thread = threads.acquire().await;
-                cache.notify_names(&directory, KernelCache::expire_name).await;
-                drop(thread);
-                cache.end_dropping(&directory);
-                tokio::time::sleep(SECOND_DROP_DELAY).await;
-                let _thread = threads.acquire().await;
-                cache.notify_names(&directory, KernelCache::expire_name).await;
-            });
+            self.start_dropping(directory, StaleNames { names, records: vec![record] }, threads.clone());
         }
+    }
+
+    /// Each directory has a task of its own, because a request may hold its lock for a long time.
+    fn start_dropping(&self, directory: InodeId, stale: StaleNames, threads: Arc<Semaphore>) {
+        let Some(mut is_awaited) = self.begin_dropping(directory) else { return };
+        let cache = self.clone();
+        let stale = Arc::new(stale);
+        tokio::spawn(async move {
+            // A path walk would take the wait for a thread as a stall, and use the stale names.
+            let thread = tokio::select! {
+                thread = threads.acquire() => thread.ok(),
+                _ = is_awaited.wait_for(|is_awaited| *is_awaited) => None,
+            };
+            cache.notify_names(directory, stale.clone(), KernelCache::expire_name).await;
+            drop(thread);
+            cache.end_dropping(directory);
+            tokio::time::sleep(SECOND_DROP_DELAY).await;
+            let _thread = threads.acquire().await;
+            cache.notify_names(directory, stale.clone(), KernelCache::expire_name).await;
+        });
     }
 
     /// Makes the kernel forget the old name of a moved directory. Returns early if that stalls,
     /// because it may be waiting for the caller. Needs a tokio runtime.
     pub(crate) async fn forget_name(&self, moved: InodeId, parent: InodeId, name: &[u8]) {
-        let Some(kernel) = self.0.kernel.get().cloned() else { return };
-        let (cache, directories) = (self.clone(), Arc::new(ByDirectory::from([(parent, vec![name.into()])])));
-        self.begin_dropping(&kernel, &directories);
+        if self.begin_dropping(parent).is_none() {
+            return;
+        }
+        let cache = self.clone();
+        let stale = Arc::new(StaleNames { names: vec![name.into()], records: Vec::new() });
         self.0.forgetting.insert(moved);
         tokio::spawn(async move {
-            cache.notify_names(&directories, |_, kernel, parent, name| kernel.forget_name(parent, name)).await;
+            cache.notify_names(parent, stale, |_, kernel, parent, name| kernel.forget_name(parent, name)).await;
             cache.0.forgetting.remove(&moved);
-            cache.end_dropping(&directories);
+            cache.end_dropping(parent);
         });
         self.wait_for_drops(parent).await;
     }
@@ -355,31 +385,33 @@ impl KernelCache {
     }
 
     fn expire_name(&self, kernel: &dyn KernelNotifier, parent: InodeId, name: &[u8]) {
-        match (self.0.directory_names.get(), FileName::new(name)) {
-            (None, _) => kernel.expire_name(parent, name),
-            (Some(directories), Ok(name)) if directories.inode(&(parent, name.clone())).is_some() => {}
-            (Some(_), _) => kernel.forget_name(parent, name),
+        let Some(directories) = self.0.directory_names.get() else { return kernel.expire_name(parent, name) };
+        if !FileName::new(name).is_ok_and(|name| directories.inode(&(parent, name)).is_some()) {
+            kernel.forget_name(parent, name);
         }
     }
 
-    fn begin_dropping(&self, kernel: &Arc<dyn KernelNotifier>, directories: &ByDirectory) {
-        for directory in directories.keys() {
-            let begun = || PendingDrops { progress: watch::Sender::new(()), rounds: 0 };
-            self.0.dropping.lock().entry(*directory).or_insert_with(begun).rounds += 1;
-            kernel.drop_attributes(*directory);
-        }
+    /// Stops the path walks through a directory, and tells when one waits. `None` without a kernel.
+    fn begin_dropping(&self, directory: InodeId) -> Option<watch::Receiver<bool>> {
+        let kernel = self.0.kernel.get()?;
+        let mut dropping = self.0.dropping.lock();
+        let pending = dropping.entry(directory).or_default();
+        pending.rounds += 1;
+        let is_awaited = pending.is_awaited.subscribe();
+        drop(dropping);
+        kernel.drop_attributes(directory);
+        Some(is_awaited)
     }
 
-    async fn notify_names(&self, directories: &Arc<ByDirectory>, notify: NotifyName) {
+    async fn notify_names(&self, directory: InodeId, stale: Arc<StaleNames>, notify: NotifyName) {
         let cache = self.clone();
-        let directories = directories.clone();
         let dropping = move |kernel: &dyn KernelNotifier| {
-            for (directory, names) in &*directories {
-                for name in names {
-                    notify(&cache, kernel, *directory, name);
-                    if let Some(dropping) = cache.0.dropping.lock().get(directory) {
-                        dropping.progress.send_replace(());
-                    }
+            let mut reported = Instant::now();
+            for name in &stale.names {
+                notify(&cache, kernel, directory, name);
+                if reported.elapsed() >= PROGRESS_INTERVAL {
+                    reported = Instant::now();
+                    cache.report_progress(directory);
                 }
             }
         };
@@ -387,14 +419,18 @@ impl KernelCache {
         self.blocking(dropping).await;
     }
 
-    fn end_dropping(&self, directories: &ByDirectory) {
-        let mut dropping = self.0.dropping.lock();
-        for directory in directories.keys() {
-            if let Some(entry) = dropping.get_mut(directory) {
-                entry.rounds -= 1;
-                if entry.rounds == 0 {
-                    dropping.remove(directory);
-                }
+    fn report_progress(&self, directory: InodeId) {
+        if let Some(pending) = self.0.dropping.lock().get(&directory) {
+            pending.progress.send_replace(());
+        }
+    }
+
+    fn end_dropping(&self, directory: InodeId) {
+        self.report_progress(directory);
+        if let Entry::Occupied(mut pending) = self.0.dropping.lock().entry(directory) {
+            pending.get_mut().rounds -= 1;
+            if pending.get().rounds == 0 {
+                pending.remove();
             }
         }
     }
@@ -508,6 +544,17 @@ mod tests {
         assert!(begun.elapsed() >= STALL_TIME_MAX && cache.is_dropping(DIR));
         drop(lock);
         cache.wait_for_drops(DIR).await;
+        assert!(!cache.is_dropping(DIR));
+    }
+
+    #[tokio::test]
+    async fn awaited_directory_does_not_queue_for_a_thread() {
+        let (cache, _) = cache_with_kernel();
+        let stale = StaleNames { names: vec![b"a"[..].into()], records: Vec::new() };
+        cache.start_dropping(DIR, stale, Arc::new(Semaphore::new(0)));
+        for _ in 0..100 {
+            cache.wait_for_drops(DIR).await;
+        }
         assert!(!cache.is_dropping(DIR));
     }
 

@@ -32,7 +32,7 @@ pub use fs::{
     MountProbe, ReadArgs, SetAttrArgs, Vfs, WriteArgs, XattrReply,
 };
 pub use handles::ListedEntry;
-pub use inodes::inherited_inodes;
+pub use inodes::saved::InheritedInodes;
 pub use interrupts::RequestEffect;
 pub use kernel_cache::{KernelNotifier, LEASE_TTL};
 pub use local_copies::LocalCopies;

@@ -52,3 +52,5 @@ pub(crate) const LIMITED_READ_AHEADS_MAX: usize = 32;
 pub(crate) const REPEATS_MAX: u32 = 5;
 /// After this time the kernel has repeated all requests that a predecessor had not answered.
 pub(crate) const REPEAT_TIME_MAX: Duration = Duration::from_secs(60);
+/// The unused inherited inodes wait this long, so that the requests of the pause come first.
+pub(crate) const RESTORE_DELAY: Duration = Duration::from_secs(1);

@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use ahash::RandomState;
 use dashmap::DashMap;
 use pando_client::Moment;
 use pando_types::InodeId;
@@ -25,8 +26,8 @@ const SHRINKING_TIME: Duration = Duration::from_secs(1);
 /// The records of all files with a readable handle.
 #[derive(Default)]
 pub(crate) struct PageCache {
-    files: DashMap<InodeId, CachedFile>,
-    inodes: DashMap<u64, InodeId>,
+    files: DashMap<InodeId, CachedFile, RandomState>,
+    inodes: DashMap<u64, InodeId, RandomState>,
 }
 
 /// Consecutive server answers that showed an open file unchanged and gave no lease.

@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
 
+use ahash::RandomState;
 use pando_types::attr::MODE_BITS;
 use pando_types::command::{AttrChange, Create, NewNode, Rename, SetTime};
 use pando_types::limits::{DIR_ENTRIES_PER_PAGE_MAX, SUBDIRECTORIES_MAX};
@@ -22,8 +23,8 @@ type Names = BTreeMap<FileName, (InodeId, FileKind)>;
 /// The cached part of one delegation's tree.
 #[derive(Debug, Default)]
 pub(crate) struct DelegatedTree {
-    directories: HashMap<InodeId, Names>,
-    inodes: HashMap<InodeId, Attr>,
+    directories: HashMap<InodeId, Names, RandomState>,
+    inodes: HashMap<InodeId, Attr, RandomState>,
     /// Inodes whose attributes must be fetched again, because the shard has changed them.
     stale: HashSet<InodeId>,
     /// Directories, oldest first; some may be gone.

@@ -62,36 +62,46 @@ impl Arena {
         if !self.is_complete() {
             return Err(io::Error::other("the state of the mount was too large to be saved"));
         }
-        let cells = self.find_cells()?;
-        for &at in &cells {
-            if self.memory[at + KIND] != FREE && self.memory[at + IS_REPLACING] != 0 {
-                let replaced = self.number(at + REPLACED);
-                cells.binary_search(&replaced).map_err(|_| damaged())?;
-                self.publish(replaced + KIND, FREE);
-                self.publish(at + IS_REPLACING, 0);
+        let mut used = vec![Vec::new(); usize::from(u8::MAX) + 1];
+        let mut replacing = Vec::new();
+        // One pass: there may be millions of cells, and all calls of the mount wait.
+        while let Some(at) = self.next_cell()? {
+            let kind = self.memory[at + KIND];
+            if kind == FREE {
+                self.list_as_free(CellOffset(at));
+                continue;
             }
-        }
-        let mut used: HashMap<u8, Vec<CellOffset>> = HashMap::new();
-        for at in cells {
-            match self.memory[at + KIND] {
-                FREE => self.free(CellOffset(at)),
-                kind if self.is_intact(at) => used.entry(kind).or_default().push(CellOffset(at)),
-                _ => return Err(damaged()),
-            }
-        }
-        Ok(used)
-    }
-
-    fn find_cells(&mut self) -> io::Result<Vec<usize>> {
-        let mut cells = Vec::new();
-        while let Some(&class @ 1..) = self.memory.get(self.end + SIZE_CLASS) {
-            if !(SIZE_CLASS_MIN..SIZE_CLASSES).contains(&class) || self.end + (1 << class) > self.memory.len() {
+            if !self.is_intact(at) {
                 return Err(damaged());
             }
-            cells.push(self.end);
-            self.end += 1 << class;
+            if self.memory[at + IS_REPLACING] != 0 {
+                replacing.push(at);
+            }
+            used[usize::from(kind)].push(CellOffset(at));
         }
-        Ok(cells)
+        for at in replacing {
+            self.finish_replacing(at, &mut used[usize::from(self.memory[at + KIND])]);
+        }
+        Ok((0..=u8::MAX).zip(used).filter(|(_, cells)| !cells.is_empty()).collect())
+    }
+
+    /// Moves the end past the cell that begins there, if any.
+    fn next_cell(&mut self) -> io::Result<Option<usize>> {
+        let at = self.end;
+        let Some(&class @ 1..) = self.memory.get(at + SIZE_CLASS) else { return Ok(None) };
+        if !(SIZE_CLASS_MIN..SIZE_CLASSES).contains(&class) || at + (1 << class) > self.memory.len() {
+            return Err(damaged());
+        }
+        self.end += 1 << class;
+        Ok(Some(at))
+    }
+
+    /// `same_kind` is sorted. It lacks the replaced cell if that was freed already.
+    fn finish_replacing(&mut self, at: usize, same_kind: &mut Vec<CellOffset>) {
+        if let Ok(position) = same_kind.binary_search_by_key(&self.number(at + REPLACED), |cell| cell.0) {
+            self.free(same_kind.remove(position));
+        }
+        self.publish(at + IS_REPLACING, 0);
     }
 
     fn is_intact(&self, at: usize) -> bool {
@@ -116,6 +126,7 @@ impl Arena {
 
     /// Adds a record, and frees `replaced` in the same step. `None` if there is no room.
     pub(super) fn write(&mut self, kind: u8, content: &[u8], replaced: Option<CellOffset>) -> Option<CellOffset> {
+        debug_assert!(replaced.is_none_or(|cell| self.memory[cell.0 + KIND] == kind), "a record keeps its kind");
         let cell = self.begin_write(kind, content, replaced)?;
         if let Some(replaced) = replaced {
             self.free(replaced);
@@ -158,6 +169,10 @@ impl Arena {
 
     pub(super) fn free(&mut self, cell: CellOffset) {
         self.publish(cell.0 + KIND, FREE);
+        self.list_as_free(cell);
+    }
+
+    fn list_as_free(&mut self, cell: CellOffset) {
         self.free[usize::from(self.memory[cell.0 + SIZE_CLASS])].push(cell);
     }
 

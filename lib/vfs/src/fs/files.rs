@@ -94,8 +94,9 @@ impl KernelRequest {
                 Err(error) if error.errno == Errno::EEXIST && flags & libc::O_EXCL == 0 => {}
                 Err(error) => return Err(error),
             }
-            match self.client.lookup(new.parent, &create.name).await {
-                Ok(attr) => return self.open_existing(new.parent, &create.name, attr, flags).await,
+            // Boxed, because each create copies its whole future and few get here.
+            match Box::pin(self.client.lookup(new.parent, &create.name)).await {
+                Ok(attr) => return Box::pin(self.open_existing(new.parent, &create.name, attr, flags)).await,
                 Err(error) if error.errno == Errno::ENOENT => {}
                 Err(error) => return Err(error),
             }

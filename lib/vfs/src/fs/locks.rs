@@ -147,7 +147,7 @@ impl Vfs {
     /// Releases the locks that were taken through a closed handle.
     pub(super) async fn release_handle_locks(&self, inode: InodeId, handle: u64) {
         for owner in self.ledger.close(inode, handle) {
-            self.release_locks(inode, owner, Some(handle)).await;
+            Box::pin(self.release_locks(inode, owner, Some(handle))).await;
         }
     }
 

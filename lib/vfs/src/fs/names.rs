@@ -27,8 +27,8 @@ impl KernelRequest {
     pub async fn lookup(&self, parent: InodeId, name: &[u8]) -> Result<EntryReply, FsError> {
         self.require(Need::Access(parent, EXECUTE)).await?;
         match name {
-            b"." | b".." => self.lookup_dots(parent, name).await,
-            _ if self.client.are_snapshots(parent) => self.lookup_in_snapshots(parent, name).await,
+            b"." | b".." => Box::pin(self.lookup_dots(parent, name)).await,
+            _ if self.client.are_snapshots(parent) => Box::pin(self.lookup_in_snapshots(parent, name)).await,
             _ => self.lookup_name(parent, &FileName::new(name)?).await,
         }
     }

@@ -6,6 +6,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
+use ahash::RandomState;
 use dashmap::DashMap;
 use pando_client::change_record::{ChangeCause, ChangeOutcome, ChangeRecord, InheritedChange};
 use pando_client::mount_state::{MountState, Saved, StateKind, StateRecord};
@@ -28,7 +29,7 @@ pub(super) fn first_number(id: u64) -> u64 {
 /// The progress of requests, by their first numbers.
 #[derive(Default)]
 pub(super) struct RepeatedRequests {
-    changes: DashMap<u64, RequestChange>,
+    changes: DashMap<u64, RequestChange, RandomState>,
     /// The inherited handles. The kernel may never have received one.
     pub(super) opened: DashMap<u64, HandleId>,
     counts: DashMap<u64, (u32, StateRecord)>,

@@ -12,7 +12,8 @@ use serde::{Deserialize, Serialize};
 
 use super::repeats::first_number;
 use super::{KernelRequest, Vfs};
-use crate::limits::REPEAT_TIME_MAX;
+use crate::inodes::saved::InheritedInodes;
+use crate::limits::{REPEAT_TIME_MAX, RESTORE_DELAY};
 use crate::open_reply::{Caching, OpenReply};
 use crate::pando_attributes::MountRestarts;
 
@@ -49,20 +50,20 @@ impl KernelRequest {
 }
 
 impl Vfs {
-    /// The number of inodes that a successor would inherit.
-    pub fn kernel_inodes(&self) -> usize {
-        self.inodes.len()
+    /// The first step of a take-over, after [`Vfs::set_notifier`]. It sends no request.
+    pub fn inherit_kernel_caches(&self, inodes: InheritedInodes) -> Result<(), FsError> {
+        // Inherited facts date from the first moment, which no lease may cover.
+        self.client.next_moment();
+        inodes.ids().for_each(|inode| self.client.hold(inode, true));
+        self.inodes.inherit(inodes);
+        self.kernel_cache.drop_inherited_names()
     }
 
-    /// Continues the mount of a predecessor, instead of [`Vfs::start_caching`]. Call it after
-    /// [`Vfs::set_notifier`], when the kernel has dropped the attributes of all inherited inodes.
+    /// Continues the mount of a predecessor, instead of [`Vfs::start_caching`]. Call it when the
+    /// kernel has dropped the cached attributes of the inherited inodes.
     pub async fn take_over(self: &Arc<Self>, restarts: MountRestarts) -> Result<(), FsError> {
         let state = self.client.mount_state();
         self.restarts.get_or_init(|| restarts);
-        // Inherited facts date from the first moment, which no lease may cover.
-        self.client.next_moment();
-        self.inodes.inherit(|inode| self.client.hold(inode, true))?;
-        self.kernel_cache.drop_inherited_names()?;
         self.directories.inherit()?;
 
         let locking = self.ledger.inherit()?;
@@ -82,6 +83,10 @@ impl Vfs {
 
         let fs = Arc::downgrade(self);
         tokio::spawn(async move {
+            tokio::time::sleep(RESTORE_DELAY).await;
+            if let Some(fs) = fs.upgrade() {
+                tokio::task::spawn_blocking(move || fs.inodes.restore_all());
+            }
             tokio::time::sleep(REPEAT_TIME_MAX).await;
             if let Some(fs) = fs.upgrade() {
                 fs.repeats.forget_inherited();

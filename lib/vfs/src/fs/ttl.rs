@@ -55,9 +55,17 @@ impl KernelRequest {
         } else {
             Duration::ZERO
         };
-        let attr_ttl = self.attr_ttl(attr.inode, since);
+        let attr_ttl = self.entry_attr_ttl(&attr, since);
         let fuse_generation = self.client.generation(attr.inode);
         EntryReply { attr: Some(attr), name_ttl, attr_ttl, fuse_generation }
+    }
+
+    /// With a directory's attributes cached, a path walk would not wait for its names to go.
+    fn entry_attr_ttl(&self, attr: &Attr, since: Moment) -> Duration {
+        if attr.kind == FileKind::Directory && self.fs.kernel_cache.is_dropping(attr.inode) {
+            return Duration::ZERO;
+        }
+        self.attr_ttl(attr.inode, since)
     }
 
     /// Names in snapshots are never dropped, so the kernel may cache those.
@@ -76,11 +84,7 @@ impl KernelRequest {
         let cached = cached
             .filter(|cached| self.fs.config.caches && self.client.covers_name(parent, name, cached.since).is_some());
         let Some(CachedLookup { attr, since, at }) = cached else { return Ok(None) };
-        let attr_ttl = if self.fs.kernel_cache.is_dropping(attr.inode) {
-            Duration::ZERO
-        } else {
-            self.attr_ttl(attr.inode, since)
-        };
+        let attr_ttl = self.entry_attr_ttl(&attr, since);
         if attr_ttl == LEASE_TTL || !attr_ttl.is_zero() && at.elapsed() < DIRECTORY_ATTR_AGE_MAX {
             self.count_lookup(&attr, Some((parent, name)), since);
             let fuse_generation = self.client.generation(attr.inode);
