@@ -83,7 +83,10 @@ impl Adapter {
         let (fs, header, work) = (self.fs.clone(), header(req), Box::pin(work));
         let can_run_again = matches!(effect, RequestEffect::Query | RequestEffect::PageRead | RequestEffect::Lock(_));
         let running = self.gate.enter(header.id, can_run_again);
-        self.start(req, kind, async move { fs.serve(header, effect, work, answer).await; drop(running); });
+        self.start(req, kind, async move {
+            fs.serve(header, effect, work, answer).await;
+            drop(running);
+        });
     }
 }
 

@@ -20,6 +20,7 @@ use store::NodeStore;
 pub(crate) mod clock;
 pub(crate) mod known_tenants;
 pub(crate) mod level;
+pub(crate) mod owner_mark;
 mod routes;
 pub(crate) mod store;
 
@@ -120,6 +121,10 @@ impl Cluster {
 
     /// Stores `map` if it is newer than the current one.
     pub fn adopt(&self, map: ShardMap) {
+        // With this map, the node would send the work of the old cluster to the new one.
+        if map.node(self.node).is_none() && self.incarnation().is_some_and(|own| own < map.incarnation) {
+            return self.store.retire();
+        }
         self.map.send_if_modified(|known| {
             let newer =
                 known.as_ref().is_none_or(|known| (known.incarnation, known.epoch) < (map.incarnation, map.epoch));

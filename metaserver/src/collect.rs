@@ -122,7 +122,7 @@ impl Collector {
         self.collect_history(pace).await?;
         self.move_logged().await?;
         self.repack(pace).await?;
-        let dead_segments = segments::collect_dead(&self.leader.replica, &self.store.opened()?, pace).await?;
+        let dead_segments = segments::collect_dead(&self.leader.replica, &self.store, pace).await?;
         let (leaked_segments, objects) = match self.leader.replica.shard {
             ShardId(0) => self.collect_leaked(pace).await?,
             _ => (0, 0),
@@ -137,7 +137,7 @@ impl Collector {
     }
 
     async fn collect_leaked(&self, pace: Pace) -> Result<(u64, u64), FsError> {
-        segments::collect_leaked(&self.peers, &self.leader.replica, &self.store.opened()?, pace).await
+        segments::collect_leaked(&self.peers, &self.leader.replica, &self.store, pace).await
     }
 
     /// Handles effects and scans periodically. Runs until it is dropped or the channel closes.
@@ -202,7 +202,7 @@ impl Collector {
         if dead.is_empty() {
             return Ok(());
         }
-        segments::delete_dead(&self.leader.replica, &self.store.opened()?, dead, Pace::Background).await.map(|_| ())
+        segments::delete_dead(&self.leader.replica, &self.store, dead, Pace::Background).await.map(|_| ())
     }
 
     /// A new leader has not seen the effects of its predecessor, so its first check is a scan.
@@ -218,7 +218,7 @@ impl Collector {
 
     async fn scan(&self) -> Result<(), FsError> {
         orphans::collect_all(&self.leader, Pace::Background).await?;
-        segments::collect_dead(&self.leader.replica, &self.store.opened()?, Pace::Background).await.map(|_| ())
+        segments::collect_dead(&self.leader.replica, &self.store, Pace::Background).await.map(|_| ())
     }
 
     async fn collect_history(&self, pace: Pace) -> Result<(), FsError> {

@@ -5,7 +5,7 @@
 //! Invariant: a node that has gone back serves no client before it knows the new incarnation.
 
 use pando_types::caller::Caller;
-use pando_types::request::{Request, RequestMessage, StatusRequest};
+use pando_types::request::{PeerRequest, Request, RequestMessage, StatusRequest};
 use pando_types::shard_map::{ClusterTag, ShardMap};
 use pando_types::{Command, Errno, FeatureLevel, FsError, Incarnation, ShardId};
 use tracing::warn;
@@ -28,8 +28,7 @@ pub(crate) async fn begin(node: &LocalNode, after: Incarnation) -> Result<ShardM
         return Ok(map);
     }
     let next = map.incarnation.next_at(node.cluster.clock.wall().0);
-    let count = SESSIONS_SKIPPED_MIN + (next.0 % SESSIONS_SKIPPED_SPREAD) as u32;
-    root.proposer.propose_own(Command::SkipSessions { count }).await?;
+    root.proposer.propose_own(skip_sessions(next)).await?;
     change_map(node, &root, |newest| {
         if newest.incarnation != map.incarnation {
             return Ok(false);
@@ -41,10 +40,27 @@ pub(crate) async fn begin(node: &LocalNode, after: Incarnation) -> Result<ShardM
     .await
 }
 
+/// The command of shard 0 that comes before the map of a new incarnation.
+pub(crate) fn skip_sessions(next: Incarnation) -> Command {
+    Command::SkipSessions { count: SESSIONS_SKIPPED_MIN + (next.0 % SESSIONS_SKIPPED_SPREAD) as u32 }
+}
+
+/// A node of an earlier incarnation may only catch up. If the cluster was recovered without it, its
+/// Raft messages name ids that are gone.
+fn check_peer(node: &LocalNode, request: &PeerRequest, theirs: Incarnation) -> Result<(), FsError> {
+    use PeerRequest::{BeginIncarnation, Join, RaftMessage, ReadClocks, ReadNodeReport};
+    let is_harmless =
+        matches!(request, RaftMessage(_) | Join(_) | BeginIncarnation(_) | ReadNodeReport(_) | ReadClocks(_));
+    if is_harmless || node.cluster.incarnation().is_none_or(|own| own <= theirs) {
+        return Ok(());
+    }
+    Err(FsError::unavailable("the sending node does not know the cluster's new incarnation"))
+}
+
 /// Refuses a client of another incarnation, and all clients while a new one is about to begin.
 pub(crate) fn check(node: &LocalNode, caller: &Caller, message: &RequestMessage) -> Result<(), FsError> {
     let is_for_clients = match &message.request {
-        Request::Peer(_) => return Ok(()),
+        Request::Peer(request) => return check_peer(node, request, message.incarnation),
         Request::Status(request) => matches!(request, StatusRequest::ReadShardMap(_) | StatusRequest::ReadMountInfo(_)),
         Request::Read(_) | Request::File(_) | Request::Cluster(_) => true,
     };

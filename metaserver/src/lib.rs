@@ -55,5 +55,5 @@ pub use server::data_dir::DataDirError;
 pub use server::error::ServerError;
 pub use server::join::NodeMembership;
 pub use server::running_node::{NodeParts, RunningNode};
-pub use server::{MetadataServer, config, data_dir};
+pub use server::{MetadataServer, config, data_dir, recovery};
 pub use service::Service;

@@ -28,7 +28,7 @@ use machine::StateMachine;
 use propose::{Proposer, ShardLog};
 
 mod digest;
-mod image;
+pub(crate) mod image;
 mod machine;
 pub(crate) mod propose;
 mod read;

@@ -36,6 +36,7 @@ mod format_file;
 pub(crate) mod join;
 mod last_map;
 mod ownership;
+pub mod recovery;
 mod removal;
 mod reserve;
 mod restored;
@@ -72,6 +73,7 @@ impl MetadataServer {
         }
         let reserve = Reserve::of(&config.data);
         reserve.release_if_needed();
+        recovery::swap::finish(&directory)?;
         let tls = read_tls(&config)?;
         let pool = if config.allow_remote { Pool::new() } else { Pool::new().with_trusted_users_only() };
         let pool = Arc::new(pool.with_tls(tls.clone()));

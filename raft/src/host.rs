@@ -3,6 +3,8 @@
 //! Directory: `entries/` (the log database), `images/` (images that are being received).
 //! Not here: which groups a node should have. Invariant: one fsync serves all groups.
 
+pub(crate) mod recovery;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};

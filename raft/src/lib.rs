@@ -30,6 +30,7 @@ mod transport;
 pub use error::{ProposeError, RaftError};
 pub use group::Group;
 pub use host::Host;
+pub use host::recovery::{LogEnd, LogTail};
 pub use log::{DiskBatch, DiskChange, DiskRecord, LogDisk, Synced, VisitRecord};
 pub use machine::{Flusher, ImageSource, Machine, MachineError};
 pub use mark::index_of_mark;

@@ -106,7 +106,7 @@ impl LogDb {
 
     /// The existing entries of `range`, in order, up to `bytes_max` in total. The first entry is
     /// returned even if it is larger.
-    fn entries(&self, group: ShardId, range: Range<u64>, bytes_max: usize) -> io::Result<Vec<RaftEntry>> {
+    pub fn entries(&self, group: ShardId, range: Range<u64>, bytes_max: usize) -> io::Result<Vec<RaftEntry>> {
         self.failure.check()?;
         let (from, to) = (key(group, Kind::Entry, range.start), key(group, Kind::Entry, range.end));
         let mut entries: Vec<RaftEntry> = Vec::new();
@@ -127,7 +127,7 @@ impl LogDb {
     }
 
     /// The group's last entry, if it has any.
-    fn last_entry(&self, group: ShardId) -> io::Result<Option<LogId>> {
+    pub fn last_entry(&self, group: ShardId) -> io::Result<Option<LogId>> {
         self.failure.check()?;
         let (from, to) = (key(group, Kind::Entry, 0), key(group, Kind::End, 0));
         let Some((key, value)) = self.disk.last(&from, &to).map_err(|e| self.failure.record(&e))? else {
@@ -156,7 +156,7 @@ impl LogDb {
         }
     }
 
-    fn purged(&self, group: ShardId) -> io::Result<Option<LogId>> {
+    pub fn purged(&self, group: ShardId) -> io::Result<Option<LogId>> {
         self.get(&key(group, Kind::Purged, 0), decode_log_id)
     }
 }

@@ -70,6 +70,7 @@ SUITES: dict[str, PythonSuite] = {
     ),
     "container": PythonSuite(_files("tests/container/test_*.py"), wrapper="container"),
     "take-over": PythonSuite(_files("tests/take_over/test_*.py")),
+    "recovery": PythonSuite(_files("tests/recovery/test_*.py"), in_memory=True),
     "virtio": PythonSuite(("tests/virtio/test_device.py",)),
     "import": PythonSuite(_files("tests/imports/test_*.py")),
     "gateway": PythonSuite(_files("tests/gateway/test_*.py"), groups=("boto3",), in_memory=True),

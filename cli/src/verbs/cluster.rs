@@ -1,4 +1,7 @@
-//! `pando cluster upgrade|move-store`: changes that concern all nodes of a cluster at once.
+//! `pando cluster upgrade|move-store|recover`: changes that concern all nodes of a cluster at once.
+
+#[cfg(feature = "server")]
+mod recover;
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -10,7 +13,7 @@ use crate::cluster::{AdminConnection, ClusterArgs};
 use crate::output::human::count;
 use crate::output::{self, size, time};
 
-/// Finish an upgrade, or change to another object store
+/// Finish an upgrade, change the object store, or recover from a minority
 #[derive(Debug, clap::Args)]
 pub struct ClusterVerbArgs {
     #[command(subcommand)]
@@ -25,6 +28,12 @@ enum Verb {
     ///
     /// Unmount everywhere and copy the objects first. This command copies and deletes nothing.
     MoveStore(MoveStore),
+    /// Continue with one node, after a majority of the nodes is lost for good
+    ///
+    /// Stop all remaining servers first. Changes that had reached only the lost nodes are lost, and
+    /// all other nodes must join again with empty data directories.
+    #[cfg(feature = "server")]
+    Recover(recover::RecoverArgs),
 }
 
 #[derive(Debug, clap::Args)]
@@ -48,6 +57,8 @@ pub async fn run(args: &ClusterVerbArgs, as_json: bool) -> anyhow::Result<ExitCo
     match &args.verb {
         Verb::Upgrade(cluster) => upgrade(cluster, as_json).await,
         Verb::MoveStore(args) => move_store(args, as_json).await,
+        #[cfg(feature = "server")]
+        Verb::Recover(args) => recover::run(args, as_json).await,
     }
 }
 

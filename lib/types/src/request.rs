@@ -130,7 +130,7 @@ pub struct RequestMessage {
     /// See [`Caller::user`].
     pub user: Option<User>,
     pub request: Request,
-    /// The incarnation in the sender's map. It counts only from a client that names its cluster.
+    /// The incarnation in the sender's map. It counts only from a sender that names its cluster.
     #[serde(with = "Since::<3>")]
     pub incarnation: Incarnation,
 }

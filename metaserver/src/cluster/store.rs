@@ -3,30 +3,60 @@
 //! Not here: recording its location and following a move (`server/store.rs`), deciding a move
 //! (`store_move.rs`).
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use pando_segments::{Environment, SegmentError, Store, StoreConfig};
-use pando_types::FsError;
 use pando_types::request::MountInfo;
+use pando_types::{FsError, NodeId};
 use parking_lot::RwLock;
 use tracing::warn;
 
+use super::owner_mark::OwnerMark;
+
 /// The description of the store for mounts, with the opened store or the reason why it is not open.
-pub struct NodeStore(RwLock<(MountInfo, Result<Store, String>)>);
+pub struct NodeStore {
+    present: RwLock<(MountInfo, Result<Store, String>)>,
+    /// The cluster was recovered without this node.
+    is_retired: AtomicBool,
+}
 
 impl NodeStore {
     pub fn new(info: MountInfo, store: Result<Store, String>) -> NodeStore {
-        NodeStore(RwLock::new((info, store)))
+        NodeStore { present: RwLock::new((info, store)), is_retired: AtomicBool::new(false) }
     }
 
     pub(crate) fn replace(&self, info: MountInfo, store: Result<Store, String>) {
-        *self.0.write() = (info, store);
+        *self.present.write() = (info, store);
     }
 
     pub(crate) fn info(&self) -> MountInfo {
-        self.0.read().0.clone()
+        self.present.read().0.clone()
     }
 
     pub(crate) fn opened(&self) -> Result<Store, FsError> {
-        self.0.read().1.clone().map_err(FsError::unavailable)
+        self.present.read().1.clone().map_err(FsError::unavailable)
+    }
+
+    /// Makes the server stop.
+    pub(crate) fn retire(&self) {
+        self.is_retired.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_retired(&self) -> bool {
+        self.is_retired.load(Ordering::Relaxed)
+    }
+
+    /// The store, for one batch of deletions. A majority that was only cut off would otherwise
+    /// delete the segments of the cluster that was recovered without it.
+    pub(crate) async fn opened_to_delete(&self, node: NodeId) -> Result<Store, FsError> {
+        let store = self.opened()?;
+        if OwnerMark::stored(&store, node).await?.is_some_and(|mark| mark.is_retired()) {
+            self.retire();
+        }
+        if self.is_retired() {
+            return Err(FsError::unavailable("the cluster was recovered without this node"));
+        }
+        Ok(store)
     }
 }
 

@@ -9,13 +9,14 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use pando_engine::read;
-use pando_segments::{SegmentError, Store};
+use pando_segments::SegmentError;
 use pando_types::limits::SEGMENTS_PER_REQUEST_MAX;
 use pando_types::request::FindSegmentsInUse;
 use pando_types::{Command, FsError, SegmentId, ShardId, SlotId};
 use tokio::time::Instant;
 use tracing::warn;
 
+use crate::cluster::store::NodeStore;
 use crate::node::peers::PeerClient;
 use crate::replica::Replica;
 use crate::tasks::Pace;
@@ -29,7 +30,7 @@ const UNFINISHED_AGE: Duration = Duration::from_secs(3600);
 /// to delete are kept, with a warning.
 pub(super) async fn delete_dead(
     replica: &Replica,
-    store: &Store,
+    store: &NodeStore,
     dead: Vec<SegmentId>,
     pace: Pace,
 ) -> Result<u64, FsError> {
@@ -37,7 +38,7 @@ pub(super) async fn delete_dead(
     for batch in dead.chunks(SEGMENTS_PER_REQUEST_MAX) {
         let begun = Instant::now();
         let ids: HashSet<SegmentId> = batch.iter().copied().collect();
-        let gone = delete(store, ids).await;
+        let gone = delete(replica, store, ids).await?;
         let segments: Vec<_> = batch.iter().filter(|id| gone.contains(id)).copied().collect();
         deleted += segments.len() as u64;
         if !segments.is_empty() {
@@ -49,7 +50,7 @@ pub(super) async fn delete_dead(
 }
 
 /// Deletes all dead segments of the shard, and returns their number.
-pub(super) async fn collect_dead(replica: &Replica, store: &Store, pace: Pace) -> Result<u64, FsError> {
+pub(super) async fn collect_dead(replica: &Replica, store: &NodeStore, pace: Pace) -> Result<u64, FsError> {
     let mut deleted = 0;
     loop {
         let dead = replica.read(|view| read::dead_segments(view, replica.shard, SEGMENTS_PER_REQUEST_MAX)).await?;
@@ -67,11 +68,12 @@ pub(super) async fn collect_dead(replica: &Replica, store: &Store, pace: Pace) -
 pub(super) async fn collect_leaked(
     peers: &PeerClient,
     root: &Replica,
-    store: &Store,
+    store: &NodeStore,
     pace: Pace,
 ) -> Result<(u64, u64), FsError> {
     let (mut leaked, mut objects) = (0, 0);
-    let mut listed = store.list().chunks(SEGMENTS_PER_REQUEST_MAX);
+    let opened = store.opened()?;
+    let mut listed = opened.list().chunks(SEGMENTS_PER_REQUEST_MAX);
     while let Some(chunk) = listed.next().await {
         let begun = Instant::now();
         let chunk = chunk.into_iter().collect::<Result<Vec<_>, SegmentError>>()?;
@@ -82,12 +84,12 @@ pub(super) async fn collect_leaked(
         kept.iter().for_each(|id| {
             unused.remove(id);
         });
-        leaked += delete(store, unused).await.len() as u64;
+        leaked += delete(root, store, unused).await?.len() as u64;
         pace.pause(begun).await;
     }
     // Skip this if the clock is wrong: a clock that is ahead makes puts in progress look old.
     if root.clock.is_wall_right() {
-        store.sweep_unfinished(UNFINISHED_AGE).await?;
+        opened.sweep_unfinished(UNFINISHED_AGE).await?;
     }
     Ok((leaked, objects))
 }
@@ -123,7 +125,11 @@ pub(crate) async fn in_use_in_shard(replica: &Replica, segments: &[SegmentId]) -
 }
 
 /// Deletes objects, and returns the ids of the deleted ones. Imported objects only count as such.
-async fn delete(store: &Store, ids: HashSet<SegmentId>) -> HashSet<SegmentId> {
+async fn delete(replica: &Replica, store: &NodeStore, ids: HashSet<SegmentId>) -> Result<HashSet<SegmentId>, FsError> {
+    if ids.iter().all(|id| id.is_foreign()) {
+        return Ok(ids);
+    }
+    let store = &store.opened_to_delete(replica.group.raft_id().node()).await?;
     let results = futures::stream::iter(ids)
         .map(|id| async move { (id, if id.is_foreign() { Ok(()) } else { store.delete(id).await }) })
         .buffer_unordered(DELETES_IN_PARALLEL)
@@ -142,5 +148,5 @@ async fn delete(store: &Store, ids: HashSet<SegmentId>) -> HashSet<SegmentId> {
     if let Some(error) = refused {
         warn!(%error, "some segments could not be deleted yet");
     }
-    gone
+    Ok(gone)
 }

@@ -98,6 +98,7 @@ impl PeerClient {
         let cluster = if let Request::Peer(_) = request { self.cluster.tag } else { ClusterTag::UNKNOWN };
         let mut message =
             RequestMessage { cluster, level: self.cluster.level.present(), ..RequestMessage::unrouted(request) };
+        message.incarnation = self.cluster.incarnation().unwrap_or_default();
         // A session is renewed only for a sender that has the current map.
         if let Request::File(FileRequest::KeepAlive(_)) = message.request
             && let Ok(map) = self.cluster.map()

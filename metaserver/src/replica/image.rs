@@ -99,6 +99,12 @@ pub(super) fn read<K: Kv>(
     Ok(())
 }
 
+/// Copies a shard into another store, as [`read`] does with an image.
+pub(crate) fn copy<K: Kv>(from: &Arc<K>, to: &Arc<K>, shard: ShardId) -> Result<(), MachineError> {
+    let mut image = write(from.clone(), shard)?;
+    read(to, shard, &mut std::iter::from_fn(|| image.next().transpose()))
+}
+
 /// Removes all of the shard's records.
 pub(super) fn erase<K: Kv>(kv: &Arc<K>, shard: ShardId) -> Result<(), MachineError> {
     let slots = read::slots(&kv.view(), shard).map_err(MachineError::new)?;

@@ -32,6 +32,8 @@ use crate::replica::ReplicaError;
 const ACCEPT_LOSS: &str = "ACCEPT_LOSS";
 /// The name prefix of the folders into which damaged files are moved.
 const ASIDE: &str = "damaged-";
+/// The name prefix of the folders with the files that are to replace them.
+pub(super) const STAGED: &str = "recovered";
 /// How often a node with such folders checks whether it is rebuilt. Longer than a leader lease.
 const DISCARD_INTERVAL: Duration = Duration::from_secs(2);
 /// The prefix of RocksDB's errors about damaged files. The Raft library passes errors on as text.
@@ -163,8 +165,8 @@ fn can_be_rebuilt(map: &ShardMap, node: NodeId) -> bool {
 }
 
 /// Moves a folder's files into a new subfolder. The folder itself may be a mount point.
-fn set_aside(folder: &Path) -> io::Result<()> {
-    let names = names_in(folder, |name| !name.starts_with(ASIDE) && name != "lost+found")?;
+pub(super) fn set_aside(folder: &Path) -> io::Result<()> {
+    let names = names_in(folder, |name| !name.starts_with(ASIDE) && !name.starts_with(STAGED) && name != "lost+found")?;
     if names.is_empty() {
         return Ok(());
     }

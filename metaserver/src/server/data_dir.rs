@@ -9,6 +9,7 @@
 //! BUCKET   the S3 endpoint at which the cluster's bucket was last found (`server/store.rs`)
 //! OWNER    the last mark that this directory has put into the store (`server/ownership.rs`)
 //! RESERVE  empty, with disk space for a start on a full disk (`server/reserve.rs`)
+//! SWAP     empty; recovered databases are replacing the old ones (`server/recovery/swap.rs`)
 //! state/   the state database      log/   the Raft log
 //! ```
 //! Invariants: a refused directory is unchanged; a directory without FORMAT holds no data.
@@ -208,6 +209,10 @@ impl DataDir {
     /// The file FORMAT. It may be changed only after [`DataDir::persist`].
     pub(super) fn format(&self) -> Arc<FormatFile> {
         self.format.clone()
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        &self.path
     }
 
     /// The state database's directory.

@@ -87,6 +87,14 @@ pub enum ServerError {
         /// Its node.
         node: NodeId,
     },
+    /// The cluster was recovered from other nodes.
+    #[error("the cluster was recovered without node {node}; empty {data}, and let this machine join as a new node")]
+    Retired {
+        /// The data directory.
+        data: PathBuf,
+        /// Its node.
+        node: NodeId,
+    },
     /// Another copy of the data directory is in use.
     #[error(
         "{data} is a copy: node {node} already runs at {address} with the same object store; stop that server, \

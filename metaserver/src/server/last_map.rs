@@ -47,6 +47,10 @@ pub(super) fn write(data: &Path, map: &ShardMap, level: FeatureLevel) -> io::Res
     small_file::replace(&data.join(NAME), &[&fnv1a(&bytes).to_be_bytes()[..], &bytes].concat())
 }
 
+pub(super) fn remove(data: &Path) -> io::Result<()> {
+    small_file::remove(&data.join(NAME))
+}
+
 /// Writes the node's map, if it has one. Returns false if the write failed.
 pub(super) fn save(data: &Path, cluster: &Cluster) -> bool {
     /// Two tasks save the map, through the same temporary file.

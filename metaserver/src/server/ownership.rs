@@ -14,42 +14,18 @@ use pando_segments::{SegmentError, Store};
 use pando_tasks::run_blocking;
 use pando_types::request::{ReadNodeReport, RequestMessage};
 use pando_types::shard_map::ClusterTag;
-use pando_types::{Format, MapEpoch, NodeId};
-use serde::{Deserialize, Serialize};
+use pando_types::{MapEpoch, NodeId};
 use tracing::warn;
 
 use super::data_dir::{io_error, random_id};
 use super::error::ServerError;
 use super::small_file;
+use crate::cluster::owner_mark::OwnerMark;
 use crate::node::peers::ASK_TIMEOUT;
 
 const NAME: &str = "OWNER";
 /// The operator creates this file to make a copy the owner. It applies to one start only.
 const TAKE_OVER: &str = "TAKE_OVER";
-const VERSION: u8 = Format::OwnerMark.only().number;
-
-/// A mark, as TOML.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct OwnerMark {
-    version: u8,
-    /// Counts the renewals.
-    number: u32,
-    /// Random, so that two copies that count to the same number have different marks.
-    id: String,
-    /// The node's address, unless it has stopped cleanly.
-    running_at: Option<String>,
-}
-
-impl OwnerMark {
-    /// A damaged mark counts as none.
-    fn parse(bytes: &[u8]) -> Option<OwnerMark> {
-        toml::from_slice(bytes).ok()
-    }
-
-    fn to_text(&self) -> String {
-        toml::to_string(self).expect("these keys have a form in TOML")
-    }
-}
 
 /// One node's claim to the store.
 pub(super) struct Ownership {
@@ -97,7 +73,11 @@ impl Ownership {
     }
 
     async fn stored(&self, store: &Store) -> Result<Option<OwnerMark>, SegmentError> {
-        Ok(store.owner_mark(self.node).await?.and_then(|bytes| OwnerMark::parse(&bytes)))
+        OwnerMark::stored(store, self.node).await
+    }
+
+    pub fn retired(&self) -> ServerError {
+        ServerError::Retired { data: self.data.clone(), node: self.node }
     }
 
     fn own(&self) -> Option<OwnerMark> {
@@ -105,7 +85,10 @@ impl Ownership {
     }
 
     /// The store's mark is behind after an interrupted renewal, and in a copy of the store.
-    fn check(&self, stored: Option<&OwnerMark>) -> Result<(), ServerError> {
+    pub fn check(&self, stored: Option<&OwnerMark>) -> Result<(), ServerError> {
+        if stored.is_some_and(OwnerMark::is_retired) {
+            return Err(self.retired());
+        }
         let is_owner =
             |stored: &OwnerMark| self.own().is_some_and(|own| own.id == stored.id || own.number > stored.number);
         match stored.is_none_or(is_owner) {
@@ -132,7 +115,7 @@ impl Ownership {
             None => (number.saturating_add(1), random_id()?),
         };
         let running_at = is_running.then(|| self.address.clone());
-        let text = OwnerMark { version: VERSION, number, id, running_at }.to_text();
+        let text = OwnerMark::new(number, id, running_at).to_text();
         if let Err(error) = run_blocking(|| small_file::replace(&self.data.join(NAME), text.as_bytes())) {
             warn!(%error, "cannot write the file {NAME}; a copy of the data directory may not be noticed");
             return Ok(());
@@ -158,6 +141,7 @@ fn is_same_store(one: &str, other: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use pando_segments::StoreConfig;
+    use pando_types::Format;
 
     use super::*;
 

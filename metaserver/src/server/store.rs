@@ -33,7 +33,7 @@ const NAME: &str = "BUCKET";
 /// The pause between two attempts to open a missing store.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// How often the mark of ownership is renewed while the state changes.
-const RENEW_INTERVAL: Duration = Duration::from_secs(60);
+pub(super) const RENEW_INTERVAL: Duration = Duration::from_secs(60);
 /// A store that does not answer delays a shutdown by this time at most.
 const RELEASE_TIME_MAX: Duration = Duration::from_secs(2);
 
@@ -87,7 +87,7 @@ impl StoreUse {
     }
 
     /// Follows moves, opens a missing store, and renews the mark. Returns a sentence when a copy of
-    /// the data directory has taken the store.
+    /// the data directory has taken the store, or the cluster was recovered without this node.
     pub async fn until_taken(&self, node: &LocalNode) -> String {
         let applied = || node.replicas().iter().map(|replica| replica.group.applied_index()).sum::<u64>();
         let (mut changes, mut renewed) = (node.cluster.changes(), (Instant::now(), applied()));
@@ -97,6 +97,7 @@ impl StoreUse {
                 warn!(%error, "cannot record the new object store yet");
             }
             let result = match self.store.opened() {
+                _ if self.store.is_retired() => Err(self.ownership.retired()),
                 Err(_) => self.reopen().await,
                 Ok(store) if renewed.0.elapsed() >= RENEW_INTERVAL && renewed.1 != applied() => {
                     renewed = (Instant::now(), applied());
@@ -105,7 +106,7 @@ impl StoreUse {
                 Ok(_) => Ok(()),
             };
             match result {
-                Err(error @ ServerError::OutdatedCopy { .. }) => {
+                Err(error @ (ServerError::OutdatedCopy { .. } | ServerError::Retired { .. })) => {
                     self.store.replace(self.store.info(), Err(error.to_string()));
                     return error.to_string();
                 }
@@ -165,7 +166,7 @@ fn may_start_without(config: &Config, error: &SegmentError) -> bool {
 }
 
 /// Reads the description of the store from the data directory.
-fn recorded(data: &Path, identity: Identity) -> Result<MountInfo, DataDirError> {
+pub(super) fn recorded(data: &Path, identity: Identity) -> Result<MountInfo, DataDirError> {
     let Identity { object_store, s3_endpoint, cluster, store_moves, .. } = identity;
     let endpoint = read(data)?;
     let has_identity = endpoint.is_some();

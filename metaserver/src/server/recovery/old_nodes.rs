@@ -1,0 +1,125 @@
+//! Makes sure that the nodes which a recovery leaves behind have stopped, and never serve again.
+//!
+//! Invariant: they are retired in the store before the recovered node can serve.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::time::Duration;
+
+use futures::future::try_join_all;
+use pando_rpc::{Pool, RpcError};
+use pando_segments::Store;
+use pando_types::NodeId;
+use pando_types::request::{ReadShardMap, RequestMessage};
+use pando_types::shard_map::ShardMap;
+
+use super::{RecoveryError, RecoveryStep};
+use crate::cluster::owner_mark::OwnerMark;
+use crate::node::peers::ASK_TIMEOUT;
+use crate::server::store::RENEW_INTERVAL;
+
+/// A node whose state changes renews its mark within this time.
+const WATCH_TIME: Duration = RENEW_INTERVAL.saturating_add(Duration::from_secs(5));
+/// The search for nodes that have joined after the survivor's map ends after so many unused ids.
+const UNUSED_IDS_MAX: u64 = 8;
+
+pub(super) struct OldNodes {
+    nodes: BTreeMap<NodeId, OldNode>,
+    /// No node has had this id, or a later one.
+    pub next_id: NodeId,
+}
+
+struct OldNode {
+    mark: Option<OwnerMark>,
+    address: Option<String>,
+}
+
+impl OldNodes {
+    /// All nodes but `survivor`, by the map and by their marks.
+    pub async fn find(store: &Store, map: &ShardMap, survivor: NodeId) -> Result<OldNodes, RecoveryError> {
+        let mut found = OldNodes { nodes: BTreeMap::new(), next_id: map.next_node };
+        for id in map.nodes.iter().map(|node| node.id).chain((map.next_node.0..).map(NodeId)) {
+            if id.0 >= found.next_id.0 + UNUSED_IDS_MAX {
+                break;
+            }
+            let mark = OwnerMark::stored(store, id).await?;
+            if mark.is_none() && map.node(id).is_none() {
+                continue;
+            }
+            let running_at = mark.as_ref().and_then(|mark| mark.running_at.clone());
+            let address = running_at.or_else(|| map.address_of(id).map(str::to_owned));
+            found.nodes.insert(id, OldNode { mark, address });
+            found.next_id = found.next_id.max(NodeId(id.0 + 1));
+        }
+        found.nodes.remove(&survivor);
+        Ok(found)
+    }
+
+    pub fn ids(&self) -> Vec<NodeId> {
+        self.nodes.keys().copied().collect()
+    }
+
+    /// Fails if one of them answers, or works behind a broken network.
+    pub async fn require_stopped(&self, store: &Store, report: impl Fn(RecoveryStep)) -> Result<(), RecoveryError> {
+        let pool = Pool::new();
+        let stopped = try_join_all(self.nodes.iter().map(|(id, node)| node.is_surely_stopped(*id, &pool))).await?;
+        if stopped.contains(&false) {
+            report(RecoveryStep::Watching(WATCH_TIME));
+            tokio::time::sleep(WATCH_TIME).await;
+        }
+        self.require_unchanged(store).await
+    }
+
+    async fn require_unchanged(&self, store: &Store) -> Result<(), RecoveryError> {
+        for (id, node) in &self.nodes {
+            if OwnerMark::stored(store, *id).await? != node.mark {
+                return Err(RecoveryError::NodeWorks(*id));
+            }
+        }
+        Ok(())
+    }
+
+    pub async fn retire(&self, store: &Store) -> Result<(), RecoveryError> {
+        // Somebody may have started one while the shards were copied.
+        self.require_unchanged(store).await?;
+        for (id, node) in &self.nodes {
+            store.put_owner_mark(*id, OwnerMark::retired(node.mark.as_ref()).to_text().into()).await?;
+        }
+        Ok(())
+    }
+}
+
+impl OldNode {
+    /// Needs no certificate: a refused handshake also shows that the server runs.
+    async fn is_surely_stopped(&self, node: NodeId, pool: &Pool) -> Result<bool, RecoveryError> {
+        let Some(address) = &self.address else { return Ok(true) };
+        match pool.call(address, &RequestMessage::unrouted(ReadShardMap), ASK_TIMEOUT).await {
+            Ok(_) | Err(RpcError::Untrusted { .. } | RpcError::Version { .. }) => {
+                Err(RecoveryError::NodeAnswers { node, address: address.clone() })
+            }
+            Err(RpcError::Connect { source, .. }) if source.kind() == io::ErrorKind::ConnectionRefused => Ok(true),
+            Err(_) => Ok(self.mark.as_ref().is_some_and(|mark| mark.running_at.is_none())),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pando_segments::StoreConfig;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn node_that_the_map_lacks_is_found_and_its_renewal_stops_the_recovery() {
+        let top = tempfile::tempdir().unwrap();
+        let url = format!("file://{}", top.path().display());
+        let store = Store::open(&StoreConfig { url, s3_endpoint: None, cluster: "c".into() }).await.unwrap();
+        let renew = |number| store.put_owner_mark(NodeId(4), OwnerMark::new(number, "a".into(), None).to_text().into());
+        renew(1).await.unwrap();
+        let old = OldNodes::find(&store, &ShardMap::single(NodeId(1), "a:1".into()), NodeId(1)).await.unwrap();
+        assert_eq!((old.ids(), old.next_id), (vec![NodeId(4)], NodeId(5)));
+        renew(2).await.unwrap();
+        assert!(matches!(old.retire(&store).await, Err(RecoveryError::NodeWorks(NodeId(4)))));
+        assert!(!OwnerMark::stored(&store, NodeId(4)).await.unwrap().unwrap().is_retired());
+    }
+}

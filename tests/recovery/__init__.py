@@ -1,0 +1,1 @@
+"""Clusters that lose most of their nodes."""
