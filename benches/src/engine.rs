@@ -1,5 +1,7 @@
 //! Measures the engine alone, on RocksDB, in one thread: without log and network.
 
+pub mod growth;
+
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
@@ -18,11 +20,13 @@ use crate::report::Results;
 pub const CREATE: &str = "engine: create, entries of 64";
 const LOOKUP: &str = "engine: lookup";
 const BATCH: usize = 64;
+/// The default of a server.
+const CACHE_BYTES: usize = 256 << 20;
 
 pub fn measure(results: &mut Results, options: &Options, work: &Path) -> Result<()> {
     let folder = tempfile::Builder::new().prefix("engine-").tempdir_in(work)?;
     let total = 200_000 / options.scale / BATCH * BATCH;
-    let kv = Arc::new(RocksKv::open(folder.path(), 256 << 20)?);
+    let kv = Arc::new(RocksKv::open(folder.path(), CACHE_BYTES)?);
     let mut engine = Engine::open(kv, ShardId(0))?;
     let session = open_session(&mut engine)?;
     let name = |index: usize| FileName::new(format!("file-{index:08}").as_bytes()).expect("a valid name");

@@ -111,7 +111,10 @@ fn measure_parts(results: &mut Results, options: &Options, work: &std::path::Pat
     if options.phases().next().is_some() {
         measure_mounts(results, options, work)?;
     }
-    if options.wants_growth() {
+    if options.names("engine-growth") {
+        engine::growth::measure(results, options, work)?;
+    }
+    if options.names("growth") {
         tree_growth::measure(results, options, work, &INTERRUPTED)?;
         if options.only.len() == 1 {
             return Ok(Vec::new());

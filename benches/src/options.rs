@@ -15,8 +15,21 @@ pub const ASYNC_NAMES: &str = "async-names";
 pub const ASYNC_CLOSE: &str = "async-close";
 const TARGETS: [&str; 7] = [PANDO, LOCAL, JUICEFS, MEMORY, MEMORY_FLUSH, ASYNC_NAMES, ASYNC_CLOSE];
 
-const PARTS: [&str; 12] =
-    ["engine", "cluster", "shared", "data", "snapshots", "qos", "memory", "names", "tar", "fsync", "stream", "growth"];
+const PARTS: [&str; 13] = [
+    "engine",
+    "cluster",
+    "shared",
+    "data",
+    "snapshots",
+    "qos",
+    "memory",
+    "names",
+    "tar",
+    "fsync",
+    "stream",
+    "growth",
+    "engine-growth",
+];
 const PEER_PARTS: [&str; 6] = ["names", "tar", "fsync", "listing", "stream", "rm"];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,6 +51,7 @@ pub const HELP: &str = "usage: ./dev bench [options]
   --against DIR compare with the `pando` and `pando-benches` in DIR, in --reps alternating pairs
   --only LIST   some of: engine,cluster,shared,data,snapshots,qos,memory,names,tar,fsync,stream (default: all),
                 or growth: rates and memory while one tree grows, a quarter of an hour or more
+                or engine-growth: the processor time of the engine alone in such a tree
   --sizes LIST  the millions of files at which growth measures (default: 0.1,1,4,10)
   --on LIST     some of: pando,local,juicefs (default: all that are there)
   --peers       everyday work on all targets, as one table with its bounds; needs root, about 4 minutes. Then
@@ -128,8 +142,8 @@ impl Options {
     }
 
     /// Growth takes so long that it runs only if it is named.
-    pub fn wants_growth(&self) -> bool {
-        !self.only.is_empty() && self.wants("growth")
+    pub fn names(&self, part: &str) -> bool {
+        !self.only.is_empty() && self.wants(part)
     }
 
     pub fn wants(&self, name: &str) -> bool {

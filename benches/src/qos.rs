@@ -1,6 +1,6 @@
 //! Measures QoS: a quiet tenant beside a storm, weights, limits, and what projects cost.
 //!
-//! It runs once, whatever `--reps` says, in about four minutes. Not here: mounts.
+//! It runs once, whatever `--reps` says, in about six minutes. Not here: mounts.
 
 use std::path::Path;
 use std::time::{Duration, Instant};

@@ -25,13 +25,13 @@ const RATES: [&str; 4] = ["create", "list", "stat", "unlink"];
 const MEMORIES: [&str; 2] = ["server", "mount"];
 /// The share of its first rate that each load should keep.
 const SHARE_MIN: f64 = 0.8;
-const TASKS: usize = 8;
+pub const TASKS: usize = 8;
 /// The files in a directory, divided by the scale.
-const DIRECTORY_FILES: usize = 2500;
+pub const DIRECTORY_FILES: usize = 2500;
 /// The directories whose creation is timed, and as many that are listed: 100,000 files.
 const SAMPLED_DIRECTORIES: usize = 40;
 /// A prime, which scatters the files that are looked at over their directory.
-const STRIDE: usize = 7919;
+pub const STRIDE: usize = 7919;
 
 /// The figures of one size.
 struct GrowthPoint {
@@ -58,8 +58,12 @@ struct GrowingTree<'a> {
     interrupted: &'a AtomicBool,
 }
 
+pub fn file_name(number: usize) -> String {
+    format!("a-name-of-usual-length-{number:06}.jpg")
+}
+
 fn file(directory: &Path, number: usize) -> PathBuf {
-    directory.join(format!("a-name-of-usual-length-{number:06}.jpg"))
+    directory.join(file_name(number))
 }
 
 /// Files a second, when tasks share the directories and each has `files` to work on.

@@ -37,7 +37,9 @@ const STORM_CALLERS: usize = 64;
 /// Weights divide only work that waits, so each storm has more callers than the server starts.
 const WEIGHTED_CALLERS: usize = 256;
 /// Two tenants and one take turns this often, so that a slow moment affects only one round.
-const WEIGHTED_ROUNDS: u32 = 5;
+const WEIGHTED_ROUNDS: u32 = 25;
+/// A round takes this part of the time of a measurement.
+const ROUND_DIVISOR: u32 = 5;
 /// The entries of each of B's listings.
 const LISTED: u32 = 100;
 
@@ -177,7 +179,7 @@ async fn storm(meta: Meta, root: InodeId, time: Duration) -> Result<f64> {
 async fn weights(results: &mut Results, address: &str, roots: [InodeId; 2], time: Duration) -> Result<()> {
     let admin = Meta::connect(address, RetryPolicy::default()).await?;
     set(&admin, roots[0], ProjectChange::Qos(QosPolicy { weight: Some(3), ..QosPolicy::default() })).await?;
-    let time = time / WEIGHTED_ROUNDS;
+    let time = time / ROUND_DIVISOR;
     // The same callers in one tenant, before and after, to cancel the effect of a growing state.
     let mut before: f64 = two_storms(address, [roots[0]; 2], time).await?.iter().sum();
     for _ in 0..WEIGHTED_ROUNDS {
