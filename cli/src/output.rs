@@ -3,6 +3,7 @@
 //! Invariants: all text passes through `output/escape.rs`, and only [`Text`] makes line breaks, so
 //! a verb cannot forget to escape a name. A closed pipe (`pando status | head -1`) is not an error.
 
+pub mod backup;
 pub mod errors;
 pub mod escape;
 pub mod file_walk;

@@ -4,6 +4,7 @@
 //! The doc comments of the clap types are the help texts.
 
 pub mod ask;
+pub mod backup;
 pub mod cert;
 pub mod checkpoint;
 pub mod clone;

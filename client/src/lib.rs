@@ -69,6 +69,8 @@ pub use pando_types::{Errno, SessionId, project::TenantName, request::SessionRep
 pub use pando_types::{
     FeatureLevel, FileKind, FileName, FsError, InodeId, NamedSnapshot, NodeId, Release, Schedule, ShardId, Timestamp,
 };
+#[doc(hidden)]
+pub use pando_types::{backup, backup_settings};
 pub use recalls::Keeper;
 
 /// File locks (flock, fcntl).

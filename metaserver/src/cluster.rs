@@ -4,11 +4,12 @@
 //! Not here: changing the map (`placement/`). Invariant: the map's epoch never decreases within an
 //! incarnation.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use pando_types::request::{MountInfo, Secret};
 use pando_types::shard_map::{ClusterTag, ShardMap};
-use pando_types::{FsError, Incarnation, MapEpoch, NodeId};
+use pando_types::{FsError, Incarnation, MapEpoch, NodeId, ShardId};
 use tokio::sync::{Mutex, Notify, RwLock, watch};
 
 use clock::Clock;
@@ -51,6 +52,8 @@ pub(crate) struct Cluster {
     pub clock: Clock,
     /// Notified when a local replica has applied a split.
     pub split_applied: Notify,
+    /// The shards that have been split, and whose logs are not purged yet.
+    pub split_shards: parking_lot::Mutex<BTreeSet<ShardId>>,
     /// Notified when a request shows that a newer map exists.
     pub map_outdated: Notify,
     /// Notified when a scheduler has a request that waits, or needs operations from shard 0.
@@ -74,6 +77,7 @@ impl Cluster {
             token,
             clock,
             split_applied: Notify::new(),
+            split_shards: parking_lot::Mutex::default(),
             map_outdated: Notify::new(),
             schedulers_need_ticks: Arc::default(),
             snapshot_lock: Mutex::default(),

@@ -63,6 +63,7 @@ impl Collectors {
             peers: self.peers.clone(),
             store: self.store.clone(),
             listing: Mutex::default(),
+            requested: Mutex::default(),
             history: Mutex::default(),
             repacks: Mutex::new(repack::Repacker::new(self.peers.clone())),
             moving_logged: Mutex::default(),
@@ -92,6 +93,8 @@ pub(crate) struct Collector {
     store: Arc<NodeStore>,
     /// Held while the store is listed, so that only one listing runs at a time.
     listing: Mutex<()>,
+    /// Held during a collection on request.
+    requested: Mutex<()>,
     /// The result of the last scan for unused history.
     history: Mutex<Option<history::HistoryScan>>,
     /// Held for a round of repacking.
@@ -109,20 +112,32 @@ pub(crate) struct Collector {
 
 impl Collector {
     /// Collects all garbage at full speed. Returns `None` if a collection is already running.
-    pub async fn collect_now(&self) -> Option<Result<Collected, FsError>> {
+    /// `release` gives up the restore points that hold dead segments, and says whether it did.
+    pub async fn collect_now(
+        &self,
+        release: impl Future<Output = Result<bool, FsError>>,
+    ) -> Option<Result<Collected, FsError>> {
         let guard = self.listing.try_lock().ok()?;
-        let collected = self.collect(Pace::Now).await;
+        let _requested = self.requested.lock().await;
+        let collected = self.collect(Pace::Now, release).await;
         drop(guard);
         Some(collected)
     }
 
-    async fn collect(&self, pace: Pace) -> Result<Collected, FsError> {
+    async fn collect(
+        &self,
+        pace: Pace,
+        release: impl Future<Output = Result<bool, FsError>>,
+    ) -> Result<Collected, FsError> {
         let orphans = orphans::collect_all(&self.leader, pace).await?;
         self.cancel_history_scan.notify_waiters();
         self.collect_history(pace).await?;
         self.move_logged().await?;
         self.repack(pace).await?;
-        let dead_segments = segments::collect_dead(&self.leader.replica, &self.store, pace).await?;
+        let mut dead_segments = self.collect_dead(pace).await?;
+        if release.await? {
+            dead_segments += self.collect_dead(pace).await?;
+        }
         let (leaked_segments, objects) = match self.leader.replica.shard {
             ShardId(0) => self.collect_leaked(pace).await?,
             _ => (0, 0),
@@ -137,6 +152,9 @@ impl Collector {
     }
 
     async fn collect_leaked(&self, pace: Pace) -> Result<(u64, u64), FsError> {
+        if self.released().is_none() {
+            return Ok((0, 0));
+        }
         segments::collect_leaked(&self.peers, &self.leader.replica, &self.store, pace).await
     }
 
@@ -157,6 +175,7 @@ impl Collector {
                     orphans::reclaim_waiting(&self.leader).await
                 }
                 _ = scans.tick() => if self.leader.is_active() { self.scan().await } else { Ok(()) },
+                () = self.leader.held.scan_due.notified() => self.collect_released().await,
                 taken = effects.recv_many(&mut batch, EFFECTS_PER_ROUND) => {
                     if taken == 0 {
                         return;
@@ -202,7 +221,7 @@ impl Collector {
         if dead.is_empty() {
             return Ok(());
         }
-        segments::delete_dead(&self.leader.replica, &self.store, dead, Pace::Background).await.map(|_| ())
+        self.collect_just_dead(&dead).await
     }
 
     /// A new leader has not seen the effects of its predecessor, so its first check is a scan.
@@ -216,9 +235,17 @@ impl Collector {
         Ok(())
     }
 
+    async fn collect_released(&self) -> Result<(), FsError> {
+        // A collection on request deletes them itself, and reports their number.
+        if self.requested.try_lock().is_err() {
+            return Ok(());
+        }
+        self.collect_dead(Pace::Background).await.map(drop)
+    }
+
     async fn scan(&self) -> Result<(), FsError> {
         orphans::collect_all(&self.leader, Pace::Background).await?;
-        segments::collect_dead(&self.leader.replica, &self.store, Pace::Background).await.map(|_| ())
+        self.collect_dead(Pace::Background).await.map(|_| ())
     }
 
     async fn collect_history(&self, pace: Pace) -> Result<(), FsError> {

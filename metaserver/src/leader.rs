@@ -12,6 +12,7 @@ use pando_engine::{Kv, read::project};
 use pando_types::InodeId;
 use pando_types::caller::TenantId;
 
+use crate::backup_upload::ShardUpload;
 use crate::replica::Replica;
 use crate::tasks::Tasks;
 use clients::Clients;
@@ -29,6 +30,7 @@ mod clients;
 pub(crate) mod copies;
 mod delegations;
 mod file_locks;
+pub(crate) mod held_segments;
 mod hot_directories;
 pub(crate) mod intake;
 pub(crate) mod leases;
@@ -57,6 +59,8 @@ pub(crate) struct Leader {
     /// The shard may have detached directories.
     pub has_detached: AtomicBool,
     pub stalled: StalledWork,
+    pub held: held_segments::HeldSegments,
+    pub backup: parking_lot::Mutex<Option<ShardUpload>>,
     pub unconfirmed: copies::UnconfirmedReads,
     leases: Leases,
     delegation_waits: DelegationWaits,
@@ -74,6 +78,8 @@ impl Leader {
             load: Load::default(),
             has_detached: AtomicBool::new(true),
             stalled: StalledWork::default(),
+            held: held_segments::HeldSegments::default(),
+            backup: parking_lot::Mutex::default(),
             unconfirmed: copies::UnconfirmedReads::default(),
             leases: Leases::default(),
             delegation_waits: DelegationWaits::default(),

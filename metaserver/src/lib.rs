@@ -3,6 +3,7 @@
 //! Each module uses only those listed after it:
 //! - `server`: settings, the data directory, start and shutdown.
 //! - `service`: passes each request to the module that handles it.
+//! - `backup`, `scrub`: restore points of all shards; reading stored segments to find damage.
 //! - `tenants`: confines tenants to their trees; evicts sessions and revokes certificates.
 //! - `upgrade`, `store_move`: raising the feature level; changing to another object store.
 //! - `projects`: the table of projects, quotas over all shards, and moves between projects.
@@ -14,7 +15,9 @@
 //! - `collect`: garbage collection.
 //! - `node`: the replicas of this node, and calls to other nodes.
 //! - `leader`: a shard leader's memory of its clients.
+//! - `backup_upload`: stores the images and the log of one shard.
 //! - `replica`: one Raft group and its engine.
+//! - `backup_store`: the names and the encryption of a backup's objects.
 //! - `scheduler`: the order in which one shard's requests start, and the rate limiter.
 //! - `cluster`, `tasks`: the shard map, clock, feature level and store; background tasks.
 //!
@@ -23,6 +26,9 @@
 
 mod access_keys;
 mod admission;
+mod backup;
+mod backup_store;
+mod backup_upload;
 mod cluster;
 mod collect;
 mod cross_shard;
@@ -35,6 +41,7 @@ mod qos;
 mod replica;
 mod scan;
 mod scheduler;
+mod scrub;
 mod server;
 mod service;
 mod status;
@@ -55,5 +62,5 @@ pub use server::data_dir::DataDirError;
 pub use server::error::ServerError;
 pub use server::join::NodeMembership;
 pub use server::running_node::{NodeParts, RunningNode};
-pub use server::{MetadataServer, config, data_dir, recovery};
+pub use server::{MetadataServer, config, data_dir, recovery, restore};
 pub use service::Service;

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use pando_engine::kv::any::AnyKv;
 use pando_raft::Host;
+use pando_types::backup::BackupFigures;
 use pando_types::request::ListReplicas;
 use pando_types::status::Replica as ReplicaStatus;
 use pando_types::{NodeId, ShardId};
@@ -22,6 +23,7 @@ use peers::PeerClient;
 use replicas::RunningReplicas;
 
 pub(crate) mod attached;
+pub(crate) mod backup_memory;
 pub(crate) mod clock_survey;
 pub(crate) mod disk_space;
 pub(crate) mod long_reads;
@@ -62,6 +64,7 @@ pub(crate) struct LocalNode {
     /// Bounds the samples of activity that are taken at the same time.
     pub activity_samples: tokio::sync::Semaphore,
     pub qos: qos_memory::QosMemory,
+    pub backup: backup_memory::BackupMemory,
 }
 
 impl LocalNode {
@@ -85,6 +88,13 @@ impl LocalNode {
     /// The leaders of the shards that this node leads.
     pub fn leaders(&self) -> Vec<Arc<Leader>> {
         self.running.all().into_iter().filter(|leader| leader.is_active()).collect()
+    }
+
+    /// The backup, as the shards that this node leads know it.
+    pub fn backup_figures(&self) -> BackupFigures {
+        let held_bytes = self.leaders().iter().map(|leader| leader.held.count.lock().bytes).sum();
+        let points = self.leader(ShardId(0)).ok().and_then(|_| self.backup.state.lock().figures);
+        BackupFigures { held_bytes, points }
     }
 
     /// Updates each replica's load average. Call it about once per second.

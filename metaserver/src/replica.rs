@@ -24,11 +24,13 @@ use crate::cluster::Cluster;
 use crate::cluster::clock::Clock;
 use crate::scheduler::{Scheduler, Turn, Work};
 use digest::{ComparisonLock, DigestSlot};
+use last_change::LastChange;
 use machine::StateMachine;
 use propose::{Proposer, ShardLog};
 
 mod digest;
 pub(crate) mod image;
+mod last_change;
 mod machine;
 pub(crate) mod propose;
 mod read;
@@ -72,6 +74,7 @@ pub(crate) struct Replica {
     /// Counts the attempts at cross-shard changes that this replica has coordinated.
     attempts: AtomicU64,
     log: ShardLog,
+    last_change: Arc<parking_lot::Mutex<LastChange>>,
 }
 
 /// The result of [`Replica::start`].
@@ -107,8 +110,11 @@ impl Replica {
             digests,
             time,
             scheduler,
+            last_change: Arc::default(),
             precomputed: None,
         };
+        let last_change = machine.last_change.clone();
+        machine.note_change();
         let (digests, time, scheduler) = (machine.digests.clone(), machine.time.clone(), machine.scheduler.clone());
         level.raise(machine.engine.level()).map_err(MachineError::new)?;
         machine.publish();
@@ -118,8 +124,20 @@ impl Replica {
         let log = ShardLog { group: group.clone(), time };
         let (proposer, proposing) = Proposer::start(log.clone(), clock.clone(), level);
         let (comparing, attempts) = (ComparisonLock::default(), AtomicU64::new(0));
-        let replica =
-            Replica { shard, group, kv, proposer, scheduler, clock, digests, comparing, summary, attempts, log };
+        let replica = Replica {
+            shard,
+            group,
+            kv,
+            proposer,
+            scheduler,
+            clock,
+            digests,
+            comparing,
+            summary,
+            attempts,
+            log,
+            last_change,
+        };
         Ok(StartedReplica { replica, effects, proposing })
     }
 
@@ -182,6 +200,10 @@ impl Replica {
     /// The time of the last change that this replica has applied.
     pub fn time(&self) -> Timestamp {
         propose::Log::time(&self.log)
+    }
+
+    pub fn last_change(&self) -> LastChange {
+        *self.last_change.lock()
     }
 
     /// Whether this replica is the only one.

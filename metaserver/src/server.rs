@@ -5,17 +5,20 @@
 //! has answered. Invariant: after [`MetadataServer::shutdown`], the directory can be opened again.
 
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use pando_raft::Host;
 use pando_rpc::{Access, Pool, Role, Tls};
+use pando_segments::Store;
 use pando_types::{FeatureLevel, NodeId};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::info;
 
+use crate::backup_store;
 use crate::cluster::level::NodeLevel;
 use crate::placement::resign::resign;
 use crate::service::Service;
@@ -39,6 +42,7 @@ mod ownership;
 pub mod recovery;
 mod removal;
 mod reserve;
+pub mod restore;
 mod restored;
 pub(crate) mod running_node;
 mod small_file;
@@ -53,6 +57,7 @@ pub struct MetadataServer {
     stop: CancellationToken,
     supervisor: AbortOnDropHandle<Result<(), ServerError>>,
     directory: DataDir,
+    has_founded: bool,
 }
 
 impl MetadataServer {
@@ -88,6 +93,7 @@ impl MetadataServer {
         }
         let (store_use, joined) = StoreUse::start(&config, &mut directory, &pool, &address).await?;
         let (Identity { node, cluster, .. }, level) = (directory.identity(), recorded_level(&directory));
+        check_backup_store(&config, &cluster).await?;
 
         let founding = directory.is_founding();
         let (labels, replicas, seeds) = (config.labels.clone(), config.replicas, config.join.clone());
@@ -118,7 +124,7 @@ impl MetadataServer {
         let stop = CancellationToken::new();
         let supervisor =
             AbortOnDropHandle::new(tokio::spawn(storage.clone().supervise(running, membership, stop.clone())));
-        Ok(MetadataServer { rpc, storage, stop, supervisor, directory })
+        Ok(MetadataServer { rpc, storage, stop, supervisor, directory, has_founded: founding })
     }
 
     /// The address that the server listens on.
@@ -129,6 +135,11 @@ impl MetadataServer {
     /// The id of its cluster.
     pub fn cluster(&self) -> &str {
         &self.storage.cluster
+    }
+
+    /// The file with the cluster's token, if this start has founded the cluster.
+    pub fn new_token_file(&self) -> Option<PathBuf> {
+        self.has_founded.then(|| self.directory.path().join(data_dir::TOKEN))
     }
 
     /// The id of its node.
@@ -168,6 +179,17 @@ fn recorded_level(directory: &DataDir) -> Arc<NodeLevel> {
     let format = directory.format();
     let record = move |level| format.update(|identity| identity.level = level).map_err(|error| error.to_string());
     Arc::new(NodeLevel::new(directory.identity().level, FeatureLevel::NEWEST, Box::new(record)))
+}
+
+/// Tries a store for backups that the cluster does not use yet, so that a mistake does not end the
+/// working backup. One that is in use may be down: that must not keep a server from starting.
+async fn check_backup_store(config: &Config, cluster: &str) -> Result<(), ServerError> {
+    let Some(Some(address)) = &config.backup.store else { return Ok(()) };
+    if last_map::read(&config.data).is_some_and(|map| map.backup.store.as_deref() == Some(address)) {
+        return Ok(());
+    }
+    let store = Store::open_in(&backup_store::config_of(address, cluster), backup_store::environment()).await?;
+    Ok(store.check().await?)
 }
 
 fn read_tls(config: &Config) -> Result<Option<Tls>, ServerError> {

@@ -11,11 +11,12 @@ use futures::future::join3;
 use futures::stream::FuturesUnordered;
 use pando_rpc::RpcError;
 use pando_segments::Store;
+use pando_types::backup::BackupFigures;
 use pando_types::limits::REPORT_WAIT_MS;
 use pando_types::report::{ClusterReport, FullReport, NodeReport, RootFigures, ShardFigures, silence_notice};
 use pando_types::request::{NodeStatus, ReadNodeReport, Status, Totals};
 use pando_types::shard_map::{Labels, Node, Shard, ShardMap};
-use pando_types::{FsError, MapEpoch, NodeId, ShardId};
+use pando_types::{FeatureLevel, FsError, MapEpoch, NodeId, ShardId};
 use tokio::time::{Instant, timeout_at};
 
 use crate::node::{LocalNode, clock_survey};
@@ -171,6 +172,10 @@ fn combine(
         store_moves: reports.values().map(|report| (report.node, report.store_moves)).collect(),
         incompatible,
         client_releases: reports.values().flat_map(|report| report.client_releases.clone()).collect(),
+        backup: (node.cluster.level.present() >= FeatureLevel::BACKUPS).then(|| BackupFigures {
+            held_bytes: reports.values().map(|report| report.backup.held_bytes).sum(),
+            points: reports.values().find_map(|report| report.backup.points),
+        }),
     }
 }
 
@@ -193,5 +198,6 @@ fn map_of_groups(node: &LocalNode) -> Option<ShardMap> {
         cluster: node.cluster.tag,
         store: None,
         incarnation: Default::default(),
+        backup: Default::default(),
     })
 }

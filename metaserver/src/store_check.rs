@@ -21,7 +21,14 @@ use crate::placement::map::refused;
 const CHECKS_IN_PARALLEL: usize = 32;
 
 /// A segment with the length of its data.
-type SizedSegment = (SegmentId, u64);
+pub(crate) type SizedSegment = (SegmentId, u64);
+
+/// How much of a segment is read. One that is known to be damaged is always read whole.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum CheckDepth {
+    End,
+    Whole,
+}
 
 pub(crate) async fn check_segments(node: &LocalNode, request: CheckSegments) -> Result<CheckedSegments, FsError> {
     let CheckSegments { slot, after } = request;
@@ -43,22 +50,26 @@ pub(crate) async fn check_segments(node: &LocalNode, request: CheckSegments) -> 
     };
     segments.retain(|(id, _)| !id.is_foreign());
     let count = segments.len() as u64;
-    let suspects = unreadable(&leader, &store, segments).await?;
-    let lost = if suspects.is_empty() { Vec::new() } else { confirm(node, &leader, &store, suspects).await? };
+    let lost = lost_among(node, &leader, &store, segments, CheckDepth::End).await?;
     Ok(CheckedSegments { count, lost, next })
 }
 
-/// Those of the suspects that are lost.
-async fn confirm(
+/// Those of the segments that are lost.
+pub(crate) async fn lost_among(
     node: &LocalNode,
     leader: &Leader,
     store: &Store,
-    mut suspects: Vec<SizedSegment>,
+    segments: Vec<SizedSegment>,
+    depth: CheckDepth,
 ) -> Result<Vec<SegmentId>, FsError> {
+    let mut suspects = unreadable(leader, store, segments, depth).await?;
+    if suspects.is_empty() {
+        return Ok(Vec::new());
+    }
     let staged = node.ask_shard(ShardId(0), ListStaged).await?;
     let staged: HashSet<SessionId> = staged.into_iter().map(|(session, _)| session).collect();
     suspects.retain(|(id, _)| !staged.contains(&id.session));
-    let suspects = unreadable(leader, store, suspects).await?;
+    let suspects = unreadable(leader, store, suspects, depth).await?;
     let still_live = leader.replica.read(|view| {
         let mut lost = Vec::new();
         for (id, _) in suspects {
@@ -71,22 +82,31 @@ async fn confirm(
     still_live.await
 }
 
-async fn unreadable(leader: &Leader, store: &Store, segments: Vec<SizedSegment>) -> Result<Vec<SizedSegment>, FsError> {
+async fn unreadable(
+    leader: &Leader,
+    store: &Store,
+    segments: Vec<SizedSegment>,
+    depth: CheckDepth,
+) -> Result<Vec<SizedSegment>, FsError> {
     let checks = stream::iter(segments).map(|(id, length)| async move {
-        let is_whole = is_whole(leader, store, (id, length)).await?;
+        let is_whole = is_whole(leader, store, (id, length), depth).await?;
         Ok::<_, FsError>((!is_whole).then_some((id, length)))
     });
     let results: Vec<_> = checks.buffered(CHECKS_IN_PARALLEL).try_collect().await?;
     Ok(results.into_iter().flatten().collect())
 }
 
-/// Reads the end of a segment, and all of it if a repack has found it damaged.
-async fn is_whole(leader: &Leader, store: &Store, (id, length): SizedSegment) -> Result<bool, FsError> {
+async fn is_whole(
+    leader: &Leader,
+    store: &Store,
+    (id, length): SizedSegment,
+    depth: CheckDepth,
+) -> Result<bool, FsError> {
     let check = async {
         if store.stored_length(id).await? != length {
             return Ok(false);
         }
-        if leader.stalled.is_damaged(id) {
+        if depth == CheckDepth::Whole || leader.stalled.is_damaged(id) {
             store.read(id, 0..length).await?;
             leader.stalled.note_readable(id);
         }

@@ -14,10 +14,11 @@ mod members;
 mod start;
 
 use std::collections::BTreeMap;
-use std::fmt;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
+use std::{fmt, io};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -35,7 +36,7 @@ use crate::error::{ProposeError, RaftError};
 use crate::limits::{PAYLOAD_BYTES_MAX, SHUTDOWN_TIMEOUT};
 use crate::log::LogDb;
 use crate::options::RaftOptions;
-use crate::raft_types::{Metrics, MetricsWatch, Payload, Types};
+use crate::raft_types::{EntryPayload, Metrics, MetricsWatch, Payload, Types};
 use crate::suspension::Suspensions;
 use crate::transport::image_transfer::{ImageMessage, Receiver};
 use crate::transport::{AddressedMessage, Answer, Consensus, MESSAGE_VERSION, Message};
@@ -218,6 +219,22 @@ impl Group {
         let is_applied = |_: &Metrics| self.0.state.applied_next() > index;
         self.0.state.applied_next() > index
             || self.0.raft.wait(Some(timeout)).metrics(is_applied, "an entry is applied").await.is_ok()
+    }
+
+    /// The payloads of the first entries of an applied range; empty ones for Raft's own entries.
+    /// `None` if its first entry is purged. The last applied entries may not be on this disk yet.
+    pub fn read_applied(&self, range: Range<u64>, bytes_max: usize) -> io::Result<Option<Vec<Bytes>>> {
+        let entries = self.0.log.entries(self.0.group, range.clone(), bytes_max)?;
+        // Read afterwards, because a purge may run at the same time.
+        let is_purged = self.0.log.purged(self.0.group)?.is_some_and(|purged| purged.index >= range.start);
+        if is_purged || entries.first().is_some_and(|entry| entry.log_id.index != range.start) {
+            return Ok(None);
+        }
+        let payloads = entries.into_iter().map(|entry| match entry.payload {
+            EntryPayload::Normal(payload) => payload.0,
+            EntryPayload::Blank | EntryPayload::Membership(_) => Bytes::new(),
+        });
+        Ok(Some(payloads.collect()))
     }
 
     /// Whether the replica works: neither the replica nor the node's log has failed.

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from harness.program import Program
 
-from . import kills, listings, offline, opening, python_api, rolling, store
+from . import backups, kills, listings, offline, opening, python_api, rolling, store
 from .deployment import FIRST_RELEASE
 from .jobs import Job, require, say
 from .stored import ARCHIVE, CLUSTER_FOLDER
@@ -40,6 +40,9 @@ def check(program: Program, versions: list[str], seed: int) -> list[Job]:
                 for part in range(parts):
                     share = [*arguments, *rounds[part::parts]]
                     jobs.append(Job(f"{name} killed {part + 1}", kills.run, share))
+    for version in (version for version in stored if version not in backups.RELEASES_WITHOUT):
+        jobs.append(Job(f"{version} backup", backups.check, [program.path, str(HERE / version)]))
+    jobs.append(Job("own backup", backups.store_and_check, [program.path]))
     jobs.append(Job("interface", check_lists, [program.path, *versions]))
     files = [HERE / version / listings.FILE for version in versions]
     if recorded := [str(file) for file in files if file.exists()]:
@@ -74,6 +77,8 @@ def store_missing(program: Program, release: Path) -> list[Job]:
         jobs.append(Job("one node", store.one_node, arguments))
     if not (release / CLUSTER_FOLDER / ARCHIVE).exists():
         jobs.append(Job("three nodes", store.three_nodes, arguments))
+    if program.version not in backups.RELEASES_WITHOUT and not (release / backups.ARCHIVE).exists():
+        jobs.append(Job("backup", backups.store, arguments))
     return jobs
 
 

@@ -122,14 +122,20 @@ class StoreServer(ThreadingHTTPServer):
         # The time of every object.
         self.started = time.time()
 
-    def listing(self, prefix: str) -> bytes:
+    def listing(self, prefix: str, delimiter: str) -> bytes:
         """All keys with a prefix, in one page."""
         modified = time.strftime("%Y-%m-%dT%H:%M:%S.000Z", time.gmtime(self.started))
+        objects = {key: it for key, it in self.objects.copy().items() if key.startswith(prefix)}
+        deep = {key for key in objects if delimiter and delimiter in key[len(prefix) :]}
         entries = "".join(
+            f"<CommonPrefixes><Prefix>{escape(folder)}</Prefix></CommonPrefixes>"
+            for folder in sorted({key[: key.index(delimiter, len(prefix)) + 1] for key in deep})
+        )
+        entries += "".join(
             f"<Contents><Key>{escape(key)}</Key><Size>{len(content)}</Size>"
             f"<LastModified>{modified}</LastModified></Contents>"
-            for key, content in sorted(self.objects.copy().items())
-            if key.startswith(prefix)
+            for key, content in sorted(objects.items())
+            if key not in deep
         )
         page = f"<IsTruncated>false</IsTruncated>{entries}"
         return f"<ListBucketResult>{page}</ListBucketResult>".encode()
@@ -171,7 +177,8 @@ class StoreConnection(BaseHTTPRequestHandler):
         content = self.server.objects.get(self.key)
         if not self.key:
             query = dict(parse_qsl(urlsplit(self.path).query))
-            self.answer(200, self.server.listing(query.get("prefix", "")))
+            listing = self.server.listing(query.get("prefix", ""), query.get("delimiter", ""))
+            self.answer(200, listing)
         elif content is None:
             self.answer(404, b"<Error><Code>NoSuchKey</Code></Error>")
         elif self.command == "HEAD":

@@ -177,7 +177,7 @@ def large_objects(pando: harness.Up, key: Signer, size: int) -> None:
 
 
 def store_bytes(pando: harness.Up) -> int:
-    return sum(path.stat().st_size for path in pando.objects.rglob("*") if path.is_file())
+    return sum(path.stat().st_size for path in pando.objects.glob("*/??/*"))
 
 
 def completion(pando: harness.Up, key: Signer, count: int) -> None:

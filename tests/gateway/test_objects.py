@@ -27,7 +27,7 @@ def crc32(data):
 
 class Objects(GatewayTest):
     def stored(self):
-        return {path for path in self.pando.objects.rglob("*") if path.is_file()}
+        return set(self.pando.objects.glob("*/??/*"))
 
     def assert_no_new_bytes(self, before):
         self.assertLess(sum(path.stat().st_size for path in self.stored() - before), MIB)

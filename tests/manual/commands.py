@@ -46,7 +46,9 @@ TOPICS = [
     Topic("Data Insight", ["report", "query", "insight", "ask", "mcp"]),
     Topic("Tenants, quotas and QoS", ["tenant", "quota", "qos"]),
     Topic("Certificates and sessions", ["cert", "session"]),
-    Topic("Operating a cluster", ["status", "top", "node", "shard", "cluster", "fsck", "gc"]),
+    Topic(
+        "Operating a cluster", ["status", "top", "node", "shard", "cluster", "backup", "fsck", "gc"]
+    ),
     Topic("Shell support", ["completions", "man-pages"]),
 ]
 

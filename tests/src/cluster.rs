@@ -239,7 +239,8 @@ impl Cluster {
     /// The files of the segments in the cluster's store, sorted.
     pub fn segments(&self) -> Vec<PathBuf> {
         let children = |folder: PathBuf| fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
-        let mut segments: Vec<_> = children(self.objects()).flat_map(children).flat_map(children).collect();
+        let folders = children(self.objects()).flat_map(children).filter(|folder| !folder.ends_with("backup"));
+        let mut segments: Vec<_> = folders.flat_map(children).collect();
         segments.sort();
         segments
     }

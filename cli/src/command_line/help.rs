@@ -14,7 +14,7 @@ const VERB_GROUPS: [(&str, &[&str]); 7] = [
     ("Data Insight", &["report", "query", "insight", "ask", "mcp"]),
     ("Tenant and Limit", &["tenant", "quota", "qos"]),
     ("Access", &["cert", "session"]),
-    ("Cluster", &["status", "top", "node", "shard", "cluster", "fsck", "gc"]),
+    ("Cluster", &["status", "top", "node", "shard", "cluster", "backup", "fsck", "gc"]),
 ];
 const OTHER_VERBS: &str = "Other";
 

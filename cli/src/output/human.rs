@@ -40,6 +40,12 @@ pub fn timestamp(time: pando_client::Timestamp) -> String {
     date(SystemTime::UNIX_EPOCH + std::time::Duration::from_nanos(time.0.max(0).unsigned_abs()))
 }
 
+/// The seconds since a time of the cluster.
+pub fn age_seconds(time: pando_client::Timestamp) -> u64 {
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    now.saturating_sub(std::time::Duration::from_nanos(time.0.max(0).unsigned_abs())).as_secs()
+}
+
 #[cfg(test)]
 mod tests {
     use std::time::{Duration, UNIX_EPOCH};

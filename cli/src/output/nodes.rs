@@ -62,3 +62,9 @@ pub fn as_table(status: &FullReport) -> output::Text {
 fn leads(status: &FullReport, node: NodeId) -> usize {
     status.shard_map.shards.iter().filter(|shard| shard.leader == Some(node)).count()
 }
+
+/// What a recovery or a restore says while it watches the old nodes.
+#[cfg(feature = "server")]
+pub fn watch_notice(time: std::time::Duration) -> String {
+    format!("some nodes cannot be reached; unless they change a file within {} s, they count as lost", time.as_secs())
+}

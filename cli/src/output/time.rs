@@ -18,6 +18,33 @@ pub fn parse_limit(text: &str) -> Result<Duration, String> {
     Ok(parse(text)?.min(LIMIT_MAX))
 }
 
+/// Parses a date with its zone, like `2026-01-31T12:00:00Z` or `2026-01-31 13:00+01:00`, or a time
+/// before now, like `10m ago`.
+#[cfg(feature = "server")]
+pub fn parse_moment(text: &str) -> Result<pando_client::Timestamp, String> {
+    let text = text.trim();
+    let since_epoch = match parse(text.trim_end_matches("ago")) {
+        Ok(ago) if !has_no_unit(text) => std::time::UNIX_EPOCH.elapsed().ok().map(|now| now.saturating_sub(ago)),
+        _ => parse_date(text),
+    };
+    let since_epoch = since_epoch
+        .ok_or("give a date with its zone, like 2026-01-31T12:00:00Z or 2026-01-31T13:00+01:00, or \"10m ago\"")?;
+    Ok(pando_client::Timestamp(0).plus(since_epoch))
+}
+
+#[cfg(feature = "server")]
+fn parse_date(text: &str) -> Option<Duration> {
+    let text = text.to_ascii_uppercase().replace("UTC", "Z").replace('Z', "+0000").replace(',', ".");
+    let (local, zone) = text.split_at(text.rfind(['+', '-'])?);
+    let digits = zone[1..].replace(':', "");
+    let offset = digits.parse::<u64>().ok().filter(|_| digits.len() == 4)?;
+    let offset = Duration::from_secs(offset / 100 * 3600 + offset % 100 * 60);
+    let seconds = if local.matches(':').count() == 1 { ":00" } else { "" };
+    let local = humantime::parse_rfc3339_weak(&format!("{}{seconds}", local.trim())).ok()?;
+    let local = local.duration_since(std::time::UNIX_EPOCH).ok()?;
+    if zone.starts_with('+') { local.checked_sub(offset) } else { local.checked_add(offset) }
+}
+
 /// Whether a time is a bare number.
 pub fn has_no_unit(text: &str) -> bool {
     let text = text.trim().trim_start_matches('+');
@@ -46,6 +73,20 @@ mod tests {
             assert!(parse(bad).is_err(), "{bad}");
         }
         assert_eq!(parse_limit(&u64::MAX.to_string()), Ok(LIMIT_MAX));
+    }
+
+    #[test]
+    #[cfg(feature = "server")]
+    fn moment_needs_its_zone() {
+        for same in
+            ["1970-01-02T00:00:00.000Z", "1970-01-02 01:30+01:30", "1970-01-01 19:00:00 -0500", "1970-01-02 00:00 UTC"]
+        {
+            assert_eq!(parse_moment(same).unwrap().0, 86_400_000_000_000, "{same}");
+        }
+        assert_eq!(human::age_seconds(parse_moment("10m ago").unwrap()) / 60, 10);
+        for bad in ["", "ago", "1200", "12:00", "2026-01-31", "2026-01-31T12:00:00", "2026-01-31T12:00+1", "-é"] {
+            assert!(parse_moment(bad).is_err(), "{bad}");
+        }
     }
 
     #[test]

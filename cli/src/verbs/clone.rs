@@ -49,7 +49,7 @@ pub(super) fn print(ClonedTree { path, counts }: &ClonedTree, as_json: bool) -> 
     output::print(as_json, &json, &format!("created {}: {}", path.display(), describe(*counts)))
 }
 
-fn describe(counts: CloneCounts) -> String {
+pub(super) fn describe(counts: CloneCounts) -> String {
     let directories = human::count_as(counts.directories, "directory", "directories");
     format!("{}, {directories}", human::count(counts.files, "file"))
 }

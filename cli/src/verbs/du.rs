@@ -3,12 +3,18 @@
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use pando_client::InodeId;
 use pando_workflows::FileCounts;
 use pando_workflows::du::du;
 use serde_json::{Value, json};
 
+use crate::cluster::ClusterArgs;
 use crate::cluster::location::MetaFlag;
+use crate::cluster::mount_relay::ClusterRoute;
+use crate::mount_attribute;
 use crate::output::{self, Text, errors, escape, file_walk, human, size};
+use crate::runtime::block_on;
+use crate::tls::TlsFlag;
 
 /// Show the bytes and inodes of trees; this needs no walk if a tree has a quota or is a tenant's
 /// root
@@ -44,8 +50,25 @@ pub fn run(args: &DuArgs, as_json: bool) -> anyhow::Result<ExitCode> {
     }
     let mut json = if args.directories.len() == 1 { trees[0].clone() } else { json!({}) };
     json["trees"] = trees.into();
+    let held_bytes = args.directories.iter().find_map(|directory| held_for_backup(directory));
+    json["backup_held_bytes"] = held_bytes.into();
     output::print(as_json, &json, text)?;
+    // Scripts expect one line for each tree on stdout.
+    if !as_json && let Some(bytes @ 1..) = held_bytes {
+        output::report(&format!("restore points hold another {} of deleted files", size::show(bytes)));
+    }
     Ok(if is_complete { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// Only for the root of the file system: deleted bytes belong to no directory.
+fn held_for_backup(directory: &Path) -> Option<u64> {
+    mount_attribute::origin(directory).ok().filter(|origin| origin.inode == InodeId::ROOT)?;
+    let cluster = ClusterArgs::new(Some(directory.canonicalize().ok()?.to_str()?.into()), None, TlsFlag::default());
+    let report = match cluster.route().ok()? {
+        ClusterRoute::Direct(cluster) => block_on(cluster.report()),
+        ClusterRoute::Mount(relay) => relay.report(),
+    };
+    output::backup::held_bytes(&report.ok()?.1)
 }
 
 fn count(meta: &MetaFlag, directory: &Path) -> anyhow::Result<FileCounts> {

@@ -3,12 +3,13 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
+use pando_client::backup::BackupFigures;
 use serde_json::json;
 
 use crate::cluster::lost_staging::give_up;
 use crate::cluster::{AdminConnection, ClusterArgs};
 use crate::output::human::count;
-use crate::output::{self, time};
+use crate::output::{self, size, time};
 
 /// Delete unreferenced data immediately instead of in the background
 #[derive(Debug, clap::Args)]
@@ -34,14 +35,20 @@ pub async fn run(args: &GcArgs, as_json: bool) -> anyhow::Result<ExitCode> {
             return Err(error);
         }
     }
+    let before = backup_figures(&connection).await;
     let collected = connection.watch(connection.meta.collect(args.timeout)).await;
+    let after = backup_figures(&connection).await;
     connection.close().await?;
     let collected = collected?;
+    let given_up =
+        after.points.unwrap_or_default().collected.saturating_sub(before.points.unwrap_or_default().collected);
     let json = json!({
         "orphans": collected.orphans,
         "dead_segments": collected.dead_segments,
         "leaked_segments": collected.leaked_segments,
         "objects": collected.objects,
+        "restore_points_given_up": given_up,
+        "held_bytes": after.held_bytes,
     });
     let text = format!(
         "{} checked; deleted {}, {}, {}",
@@ -50,6 +57,23 @@ pub async fn run(args: &GcArgs, as_json: bool) -> anyhow::Result<ExitCode> {
         count(collected.dead_segments, "dead segment"),
         count(collected.leaked_segments, "leaked segment")
     );
-    output::print(as_json, &json, &text)?;
+    let mut text = output::Text::from_iter([text]);
+    if given_up > 0 {
+        text.push(&format!(
+            "gave up {} that held deleted bytes; set `backup_keep` to prevent that",
+            count(given_up, "restore point")
+        ));
+    }
+    if after.held_bytes > 0 {
+        text.push(&format!(
+            "{} stay for restore points: they have a keep time, are being read, or no newer one can be made",
+            size::show(after.held_bytes)
+        ));
+    }
+    output::print(as_json, &json, text)?;
     Ok(ExitCode::SUCCESS)
+}
+
+async fn backup_figures(connection: &AdminConnection) -> BackupFigures {
+    connection.meta.full_report().await.ok().and_then(|report| report.backup).unwrap_or_default()
 }

@@ -52,10 +52,15 @@ pub async fn run(args: &ServerArgs, command: clap::Command, as_json: bool) -> an
         let _published = data.publish(&address, server.cluster())?;
         let text =
             format!("pando server is ready at {address}, data in {}; stop it with Ctrl-C", data.path().display());
-        let json = json!({ "ready": true, "address": address, "node": server.node().0, "pid": std::process::id() });
+        let mut text = output::Text::from_iter([text]);
+        let mut json = json!({ "ready": true, "address": address, "node": server.node().0, "pid": std::process::id() });
+        if let Some(file) = server.new_token_file() {
+            text.push(&output::backup::token_notice(&file));
+            json = output::with_name(json, "token_file", file);
+        }
         args.log.as_deref().map(log::file::open).transpose()?;
         log::serving();
-        output::print(as_json, &output::with_name(json, "data", data.path()), &text)?;
+        output::print(as_json, &output::with_name(json, "data", data.path()), text)?;
         args.log.as_deref().map(log::file::redirect).transpose()?;
         log::started(format!("server at {address}, node {} of cluster {}", server.node(), server.cluster()));
         crate::systemd::ready();

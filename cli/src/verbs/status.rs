@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::cluster::ClusterArgs;
 use crate::cluster::mount_relay::ClusterRoute;
 use crate::output::human::count;
-use crate::output::{self, nodes, size};
+use crate::output::{self, backup, nodes, size};
 
 /// The exit code of `--check` for a cluster that works and has problems.
 const PROBLEMS: u8 = 3;
@@ -98,6 +98,7 @@ fn as_value(address: &str, report: &FullReport) -> Value {
             "bytes": figures.map(|all| all.snapshots_only.bytes),
             "trim_rate": root.map(|root| root.trim_rate),
         },
+        "backup": backup::as_value(report),
         "sessions": root.map(|root| root.sessions),
         "applied": root.map(|root| root.applied),
         "map_epoch": report.shard_map.epoch.0,
@@ -136,6 +137,7 @@ fn as_text(address: &str, report: &FullReport) -> output::Text {
         ("log applied", root.map(|root| root.applied.to_string())),
         ("nodes", Some(report.nodes.len().to_string())),
         ("shards", Some(report.shard_map.shards.len().to_string())),
+        ("backup", backup::as_line(report)),
     ];
     let known: Vec<_> = rows.into_iter().filter_map(|(name, value)| Some((name, value?))).collect();
     let mut text = output::table(&known);

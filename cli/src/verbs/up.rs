@@ -99,6 +99,10 @@ async fn start_and_serve(
         let address = server.address().to_string();
         let _published = data.publish(&address, server.cluster())?;
         let mut ready = ready(args, data, point, &address, as_json);
+        if let Some(file) = server.new_token_file() {
+            ready.text.push(&crate::output::backup::token_notice(&file));
+            ready.json = with_name(ready.json, "token_file", file);
+        }
         if let Some(listen) = &args.s3 {
             let client = ClientConfig { local: Some(server.local()), tls: tls.clone(), ..ClientConfig::default() };
             let config = GatewayConfig {

@@ -52,6 +52,12 @@ pub struct ComputedBatch {
     after_batches: u64,
 }
 
+impl ComputedBatch {
+    fn is_within(&self, generation: Generation) -> bool {
+        self.finished.state.is_none_or(|state| state.generation <= generation)
+    }
+}
+
 impl<K: Kv> Engine<K> {
     /// Loads the shard's state. Writes nothing: the first entry creates the root directory.
     pub fn open(kv: Arc<K>, shard: ShardId) -> Result<Engine<K>, EngineError> {
@@ -145,6 +151,36 @@ impl<K: Kv> Engine<K> {
         self.write(mark, computed?)
     }
 
+    /// Applies the commands of `entries` that precede the end of a generation, which may come in
+    /// the middle of an entry. Returns whether it has come. The mark becomes empty.
+    pub fn apply_within(&mut self, generation: Generation, entries: &[LogEntry]) -> Result<bool, EngineError> {
+        if self.apply_if_within(generation, entries)? {
+            return Ok(false);
+        }
+        for entry in entries {
+            if self.apply_if_within(generation, std::slice::from_ref(entry))? {
+                continue;
+            }
+            let first = |count: usize| [LogEntry { commands: entry.commands[..count].to_vec(), ..*entry }];
+            let mut count = 0;
+            while count < entry.commands.len() && self.compute(&first(count + 1))?.is_within(generation) {
+                count += 1;
+            }
+            self.apply_if_within(generation, &first(count))?;
+            break;
+        }
+        Ok(true)
+    }
+
+    /// Applies entries unless they take the shard beyond a generation. Returns whether it did.
+    fn apply_if_within(&mut self, generation: Generation, entries: &[LogEntry]) -> Result<bool, EngineError> {
+        let computed = self.compute(entries)?;
+        if !computed.is_within(generation) {
+            return Ok(false);
+        }
+        self.write(&[], computed).map(|_| true)
+    }
+
     /// The second half of [`Engine::apply`]. No other batch may have been written since
     /// [`Engine::compute`].
     pub fn write(&mut self, mark: &[u8], computed: ComputedBatch) -> Result<Applied, EngineError> {
@@ -230,6 +266,8 @@ mod access_test;
 mod adoption_test;
 #[cfg(test)]
 mod append_test;
+#[cfg(test)]
+mod backup_test;
 #[cfg(test)]
 mod clone_test;
 #[cfg(test)]

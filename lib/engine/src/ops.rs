@@ -145,9 +145,11 @@ pub(crate) fn apply<V: View>(txn: &mut Txn<'_, V>, envelope: &Envelope) -> Resul
 fn execute<V: View>(txn: &mut Txn<'_, V>, op: OpId, command: &Command) -> Result<Reply, EngineError> {
     txn.client = op.session;
     txn.keeps_orphans = false;
-    match removed_trees::refuse_command(txn, command) {
-        Ok(()) => dispatch(txn, op, command),
-        Err(error) => reply_of(Err(error)),
+    match (removed_trees::refuse_command(txn, command), command) {
+        (Err(error), _) => reply_of(Err(error)),
+        (Ok(()), Command::Decide(decide)) => intent::decide(txn, op, decide),
+        (Ok(()), Command::NearQuota(near)) => quota::execute_near(txn, op, near),
+        (Ok(()), _) => dispatch(txn, op, command),
     }
 }
 
@@ -178,7 +180,6 @@ fn dispatch<V: View>(txn: &mut Txn<'_, V>, op: OpId, command: &Command) -> Resul
         Command::SetShardMap(map) => shard_map::set(txn, map),
         Command::JoinSession { session } => session::join(txn, *session),
         Command::Prepare { intent, wants } => intent::prepare(txn, *intent, wants),
-        Command::Decide(decide) => return intent::decide(txn, op, decide),
         Command::Finish { intent, steps } => intent::finish(txn, *intent, steps),
         Command::Abort { intent } => intent::abort(txn, *intent),
         Command::Forget { intents } => intent::forget(txn, intents),
@@ -198,6 +199,7 @@ fn dispatch<V: View>(txn: &mut Txn<'_, V>, op: OpId, command: &Command) -> Resul
         Command::Lock { inode, change } => file_lock::change(txn, op.session, *inode, change),
         Command::Stage { session, place } => staged::set(txn, *session, place.as_deref()),
         Command::SetSnapshots(snapshots) => snapshots::set(txn, snapshots),
+        Command::EndGeneration => snapshots::end_generation(txn),
         Command::DropHistory { records } => snapshots::drop_history(txn, records),
         Command::CreateSnapshot { directory, name } => snapshots::create(txn, *directory, name, None),
         Command::CreateUserSnapshot { directory, name, uid } => snapshots::create(txn, *directory, name, Some(*uid)),
@@ -209,7 +211,6 @@ fn dispatch<V: View>(txn: &mut Txn<'_, V>, op: OpId, command: &Command) -> Resul
         Command::Retag { directory } => retag::retag(txn, *directory),
         Command::RecallAllowance { project, round } => projects::recall(txn, *project, *round),
         Command::GrantAllowance { project, round, allowance } => projects::grant(txn, *project, *round, *allowance),
-        Command::NearQuota(near) => return quota::execute_near(txn, op, near),
         Command::Adopt { directory } => delegation::adopt(txn, op.session, *directory),
         Command::Detach { parent, name, directory } => detach::detach(txn, *parent, name, *directory),
         Command::Purge { directory } => detach::purge(txn, *directory),
@@ -219,6 +220,7 @@ fn dispatch<V: View>(txn: &mut Txn<'_, V>, op: OpId, command: &Command) -> Resul
         Command::UnlinkIf { parent, name, expected } => publish::unlink_if(txn, *parent, name, *expected),
         Command::SetAccessKey { id, key } => access_key::set(txn, *id, key.as_deref()),
         Command::Annotate { inodes, notes } => note::annotate(txn, inodes, notes),
+        Command::Decide(_) | Command::NearQuota(_) => unreachable!("`execute` takes the commands that wrap another"),
     })
 }
 

@@ -24,9 +24,10 @@ mod snapshot_view;
 mod xattr;
 
 pub use admin::{
-    access_key, access_keys, all_holdings, dead_segments, decided, detached, free_orphans, generation, holdings,
-    live_segments, named_snapshots, removed_shards, schedules, segments_in_use, session_times, sessions, shard_map,
-    shards, slots, snapshot_owners, snapshot_usage, snapshots, staged, totals, upper_half_slots, usage,
+    access_key, access_keys, all_holdings, dead_records, dead_records_of, dead_segments, decided, detached,
+    free_orphans, generation, holdings, live_segments, named_snapshots, removed_shards, schedules, segments_in_use,
+    session_times, sessions, shard_map, shards, slots, snapshot_owners, snapshot_usage, snapshots, staged, totals,
+    upper_half_slots, usage,
 };
 pub use ancestors::ancestry;
 pub use changes::changed_directories;

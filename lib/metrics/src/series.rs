@@ -49,6 +49,9 @@ pub struct ServerSeries {
     pub failed_requests: Counter,
     /// Polls for recalls, and keep-alives.
     pub polls: Counter,
+    pub scrubbed_bytes: Counter,
+    /// The scrub has reached the end of a shard.
+    pub scrub_passes: Counter,
     /// Questions to a client whether it has a removed file open.
     pub open_file_questions: Counter,
     pub log_entries: Timings,
@@ -61,6 +64,8 @@ impl ServerSeries {
         let failed = self.failed_requests.get();
         page.number("server_failed_requests_total", "Requests that met an outage, overload or damage", failed);
         page.number("server_polls_total", "Polls and keep-alives of clients", self.polls.get());
+        page.number("server_scrubbed_bytes_total", "Bytes that the scrub has read", self.scrubbed_bytes.get());
+        page.number("server_scrub_passes_total", "Passes of the scrub over a shard", self.scrub_passes.get());
         let questions = self.open_file_questions.get();
         page.number("server_open_file_questions_total", "Questions to clients about removed files", questions);
         page.timings("server_log_entry_seconds", "Log entries, from proposal until applied", &self.log_entries);

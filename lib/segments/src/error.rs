@@ -141,7 +141,7 @@ pub enum SegmentError {
     },
     /// A requested segment is not in the store.
     #[error(
-        "segment {segment} is missing from the object store {store}; restore it from a backup, or delete the \
+        "segment {segment} is missing from the object store {store}; restore it from a copy of the store, or delete the \
          files that need it"
     )]
     Missing {
@@ -151,7 +151,7 @@ pub enum SegmentError {
     },
     /// The stored bytes differ from the written bytes.
     #[error(
-        "segment {segment} in the object store {store} is damaged: {why}; restore it from a backup, or delete \
+        "segment {segment} in the object store {store} is damaged: {why}; restore it from a copy of the store, or delete \
          the files that need it"
     )]
     Corrupt {

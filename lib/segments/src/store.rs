@@ -13,6 +13,7 @@
 //! - No error or log line contains a secret.
 
 mod azure;
+mod backup;
 mod bucket;
 mod chunk_buffer;
 mod classify;
@@ -129,6 +130,13 @@ impl Store {
         tokio::task::spawn_blocking(move || open_blocking(&config, &environment))
             .await
             .unwrap_or_else(|e| Err(address_error("...", &format!("opening it was interrupted: {e}"))))
+    }
+
+    /// An empty store in memory. It uses no thread, so a simulation stays deterministic.
+    #[doc(hidden)]
+    pub fn in_memory(cluster: &str) -> Store {
+        let objects = Objects::new(Arc::new(object_store::memory::InMemory::new()), None, "memory");
+        Store { reader: Arc::new(Reader::new(objects.without_hedging())), cluster: cluster.into() }
     }
 
     /// The same store with fault injection.

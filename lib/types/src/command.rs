@@ -368,6 +368,9 @@ pub enum Command {
     /// Records what a session may hold in this shard, unless a later declaration is recorded.
     /// ESTALE if the session has ended.
     Declare { session: SessionId, declaration: crate::holdings::Declaration },
+    /// Ends the generation of shard 0 without a snapshot, for a restore point. Reply:
+    /// [`Reply::Snapshot`] with that generation.
+    EndGeneration,
 }
 
 /// Whether the attribute of a [`Command::SetXattr`] may or must exist.

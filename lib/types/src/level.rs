@@ -65,6 +65,8 @@ impl FeatureLevel {
     pub const HOLDINGS: FeatureLevel = FeatureLevel(3);
     /// Clients of this level's releases are redirected to a leader without the whole shard map.
     pub const LEADER_HINTS: FeatureLevel = FeatureLevel(3);
+    /// The metadata is backed up, and a dead segment waits for the restore points that need it.
+    pub const BACKUPS: FeatureLevel = FeatureLevel(3);
 
     /// The oldest release that can run at this level, if this program knows the level.
     pub fn first_release(self) -> Option<Release> {

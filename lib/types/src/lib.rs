@@ -7,6 +7,8 @@
 pub mod access_key;
 pub mod acl;
 pub mod attr;
+pub mod backup;
+pub mod backup_settings;
 pub mod caller;
 pub mod codec;
 pub mod command;

@@ -8,6 +8,8 @@ use std::ops::Deref;
 
 use serde::{Deserialize, Serialize};
 
+use crate::backup::BackupFigures;
+use crate::codec::Since;
 use crate::ids::{NodeId, ShardId};
 use crate::level::{FeatureLevel, Release};
 use crate::shard_map::ShardMap;
@@ -38,6 +40,8 @@ pub struct NodeReport {
     pub client_releases: BTreeMap<Release, u64>,
     /// Problems that only this node can know, a sentence each.
     pub problems: Vec<String>,
+    #[serde(with = "Since::<3>")]
+    pub backup: BackupFigures,
 }
 
 /// Sums over one shard, or over all.
@@ -104,6 +108,9 @@ pub struct FullReport {
     pub incompatible: BTreeSet<NodeId>,
     /// The number of sessions of each program version. A new leader knows them within a second.
     pub client_releases: BTreeMap<Release, u64>,
+    /// `None` for a tenant, and below the feature level of backups.
+    #[serde(with = "Since::<3>")]
+    pub backup: Option<BackupFigures>,
 }
 
 impl Deref for FullReport {

@@ -38,6 +38,7 @@ macro_rules! request_group {
 }
 
 mod access;
+mod backup;
 mod bandwidth;
 mod checks;
 mod cluster;
@@ -53,6 +54,7 @@ mod scan;
 mod status;
 
 pub use access::*;
+pub use backup::*;
 pub use bandwidth::*;
 pub use checks::*;
 pub use cluster::*;

@@ -5,6 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::backup_settings::BackupSettings;
 use crate::codec::Since;
 use crate::epoch::{Incarnation, MapEpoch};
 use crate::hash::fnv1a;
@@ -36,6 +37,8 @@ pub struct ShardMap {
     /// Clients of other incarnations are refused.
     #[serde(with = "Since::<3>")]
     pub incarnation: Incarnation,
+    #[serde(with = "Since::<3>")]
+    pub backup: Box<BackupSettings>,
 }
 
 /// The location of an object store that has moved.
@@ -123,6 +126,7 @@ impl ShardMap {
             cluster: ClusterTag::UNKNOWN,
             store: None,
             incarnation: Incarnation::FIRST,
+            backup: Box::default(),
         }
     }
 
@@ -154,7 +158,7 @@ impl ShardMap {
     #[doc(hidden)]
     pub fn leader_hint(&self, shard: ShardId, leader: NodeId) -> ShardMap {
         let shards = vec![Shard { id: shard, replicas: Vec::new(), leader: Some(leader) }];
-        ShardMap { ranges: Vec::new(), shards, nodes: Vec::new(), store: None, ..*self }
+        ShardMap { ranges: Vec::new(), shards, nodes: Vec::new(), store: None, backup: Box::default(), ..*self }
     }
 
     /// The shard and its leader, if this is a [`ShardMap::leader_hint`].

@@ -16,7 +16,7 @@ use crate::error::{PathContext, Result, WorkflowError};
 use crate::mount_path::{MountPath, SNAPSHOTS, canonicalize_parent, must_be_writable};
 
 /// The name of the copy inside its temporary directory.
-const TEMPORARY_NAME: &str = "tree";
+pub(crate) const TEMPORARY_NAME: &str = "tree";
 
 /// A finished clone.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -84,7 +84,7 @@ pub async fn clone_cut_off(
 }
 
 /// The directory of a path that must not exist yet.
-fn parent_of_new(target: &Path) -> Result<&Path> {
+pub(crate) fn parent_of_new(target: &Path) -> Result<&Path> {
     match (target.parent(), fs::symlink_metadata(target)) {
         (Some(parent), Err(_)) => Ok(parent),
         _ => Err(WorkflowError::TargetExists(target.into())),

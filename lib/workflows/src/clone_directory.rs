@@ -8,6 +8,7 @@ use std::ffi::OsStr;
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, ErrorKind};
+use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
@@ -100,6 +101,11 @@ impl CloneDirectory {
             return Err(WorkflowError::CloneDirectoryMoved(self.path.clone()));
         }
         Ok(inode)
+    }
+
+    /// A path that leads to the directory even if a user renames it or its ancestors.
+    pub fn fixed_path(&self) -> PathBuf {
+        format!("/proc/self/fd/{}", self.directory.as_raw_fd()).into()
     }
 
     /// Renames the entry `name` to `target`. Fails if `target` exists.

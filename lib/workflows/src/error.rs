@@ -94,6 +94,11 @@ pub enum WorkflowError {
     CannotMark(#[source] io::Error),
     #[error("the temporary directory {0} was moved; try again")]
     CloneDirectoryMoved(PathBuf),
+    #[error(
+        "the restore point has no {0}; give its path from the file system's root, without symbolic links or `..`, \
+         and a time before its removal"
+    )]
+    NotInRestorePoint(PathBuf),
     #[error("interrupted; the partial copy is removed")]
     CloneCancelled,
     /// `before` is the snapshot of the state before the restore.

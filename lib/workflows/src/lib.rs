@@ -15,6 +15,7 @@ mod clone_watch;
 pub mod diff;
 pub mod du;
 mod error;
+pub mod extract;
 mod file_walk;
 pub mod flush;
 pub mod import;

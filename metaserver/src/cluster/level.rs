@@ -30,7 +30,6 @@ impl NodeLevel {
         NodeLevel { present: AtomicU16::new(present.0), max, record: Mutex::new(record), outdated: OnceLock::new() }
     }
 
-    #[cfg(test)]
     pub(crate) fn unrecorded(level: FeatureLevel) -> std::sync::Arc<NodeLevel> {
         NodeLevel::new(level, FeatureLevel::NEWEST, Box::new(|_| Ok(()))).into()
     }

@@ -2,21 +2,26 @@
 //! leaked segment never had one, because its client died before the commit.
 //!
 //! Invariants: a dead segment's record is removed only after its object; a leaked segment is
-//! deleted only after its session has ended, when no commit can refer to it.
+//! deleted only after its session has ended, when no commit can refer to it; no segment is deleted
+//! that a restore point needs.
 
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
 use futures::StreamExt;
+use pando_engine::keys::segment::DeadSegment;
 use pando_engine::read;
 use pando_segments::SegmentError;
+use pando_types::backup_settings::BackupKeep;
 use pando_types::limits::SEGMENTS_PER_REQUEST_MAX;
 use pando_types::request::FindSegmentsInUse;
-use pando_types::{Command, FsError, SegmentId, ShardId, SlotId};
+use pando_types::{Command, FsError, Generation, SegmentId, ShardId, SlotId};
 use tokio::time::Instant;
 use tracing::warn;
 
+use super::Collector;
 use crate::cluster::store::NodeStore;
+use crate::leader::held_segments::HeldCount;
 use crate::node::peers::PeerClient;
 use crate::replica::Replica;
 use crate::tasks::Pace;
@@ -28,12 +33,7 @@ const UNFINISHED_AGE: Duration = Duration::from_secs(3600);
 
 /// Deletes the objects, then their records, and returns their number. Objects that the store fails
 /// to delete are kept, with a warning.
-pub(super) async fn delete_dead(
-    replica: &Replica,
-    store: &NodeStore,
-    dead: Vec<SegmentId>,
-    pace: Pace,
-) -> Result<u64, FsError> {
+async fn delete_dead(replica: &Replica, store: &NodeStore, dead: Vec<SegmentId>, pace: Pace) -> Result<u64, FsError> {
     let mut deleted = 0;
     for batch in dead.chunks(SEGMENTS_PER_REQUEST_MAX) {
         let begun = Instant::now();
@@ -49,19 +49,62 @@ pub(super) async fn delete_dead(
     Ok(deleted)
 }
 
-/// Deletes all dead segments of the shard, and returns their number.
-pub(super) async fn collect_dead(replica: &Replica, store: &NodeStore, pace: Pace) -> Result<u64, FsError> {
-    let mut deleted = 0;
-    loop {
-        let dead = replica.read(|view| read::dead_segments(view, replica.shard, SEGMENTS_PER_REQUEST_MAX)).await?;
-        let found = dead.len() as u64;
-        let done = delete_dead(replica, store, dead, pace).await?;
-        deleted += done;
-        // Stop after a failed deletion, or the same segments would be found forever.
-        if found == 0 || done < found {
-            return Ok(deleted);
+impl Collector {
+    /// The last generation whose dead segments no restore point needs. `None` while a restore is
+    /// not accepted: other restore points may then need any object.
+    pub(super) fn released(&self) -> Option<Generation> {
+        let map = self.peers.map().ok().filter(|map| !map.backup.is_unaccepted)?;
+        Some(if map.backup.keep == BackupKeep::Off { Generation::LAST } else { self.leader.held.released() })
+    }
+
+    /// Deletes the segments that have just died, unless they are held.
+    pub(super) async fn collect_just_dead(&self, ids: &[SegmentId]) -> Result<(), FsError> {
+        let dead = self.leader.replica.read(|view| read::dead_records_of(view, ids)).await?;
+        let free = unheld(&dead, self.released(), &mut self.leader.held.count.lock());
+        delete_dead(&self.leader.replica, &self.store, free, Pace::Background).await.map(drop)
+    }
+
+    /// Deletes the shard's dead segments, and counts those that are held. Returns how many it has
+    /// deleted.
+    pub(super) async fn collect_dead(&self, pace: Pace) -> Result<u64, FsError> {
+        let replica = &self.leader.replica;
+        let mut count =
+            HeldCount { released: self.leader.held.released(), term: replica.group.term(), ..HeldCount::default() };
+        let mut deleted = 0;
+        let mut last = None;
+        let mut store_deletes = true;
+        loop {
+            let begun = Instant::now();
+            let dead =
+                replica.read(|view| read::dead_records(view, replica.shard, last, SEGMENTS_PER_REQUEST_MAX)).await?;
+            let Some((end, _)) = dead.last() else { break };
+            last = Some(*end);
+            let free = unheld(&dead, self.released(), &mut count);
+            pace.pause(begun).await;
+            if store_deletes {
+                let wanted = free.len() as u64;
+                let done = delete_dead(replica, &self.store, free, pace).await?;
+                store_deletes = done == wanted;
+                deleted += done;
+            }
+        }
+        *self.leader.held.count.lock() = count;
+        Ok(deleted)
+    }
+}
+
+/// The dead segments that may be deleted. Adds the others to `held`.
+fn unheld(dead: &[(SegmentId, DeadSegment)], released: Option<Generation>, held: &mut HeldCount) -> Vec<SegmentId> {
+    let mut free = Vec::new();
+    for (id, record) in dead {
+        // An imported object is never deleted, and each restore point has its own record of it.
+        if id.is_foreign() || released.is_some_and(|released| !record.is_held(released)) {
+            free.push(*id);
+        } else {
+            held.add(*id, record);
         }
     }
+    free
 }
 
 /// Lists the store and deletes leaked segments. Returns the numbers of deleted and listed objects.

@@ -11,7 +11,8 @@ use std::time::Duration;
 use futures::future::try_join_all;
 use pando_engine::{Kv, read};
 use pando_types::{
-    Command, Envelope, Errno, ErrorKind, FeatureLevel, FsError, InodeId, MapEpoch, Reply, ShardId, Snapshots,
+    Command, Envelope, Errno, ErrorKind, FeatureLevel, FileName, FsError, Generation, InodeId, MapEpoch, Reply,
+    ShardId, Snapshots,
 };
 use tokio::time::Instant;
 use tracing::{debug, warn};
@@ -19,6 +20,7 @@ use tracing::{debug, warn};
 use super::removed::is_removed;
 use crate::node::LocalNode;
 use crate::replica::Replica;
+use crate::replica::propose::own_envelope;
 
 /// A snapshot fails if a shard has not ended the generation after this time. Clients retry after 3
 /// s.
@@ -52,7 +54,7 @@ pub(crate) async fn create(node: &LocalNode, replica: &Replica, envelope: Envelo
         Err(error) if exists && error.errno != Errno::ENOENT => return Err(error),
         Err(error) => error,
     };
-    match replica.proposer.propose_own(Command::DeleteSnapshot { directory, name }).await? {
+    match roll_back(replica, directory, name).await? {
         Reply::Done | Reply::Refused(_) if error.errno == Errno::ENOENT => {
             // The purge of the directory waits for this list.
             announce_deletion(node, replica).await;
@@ -60,6 +62,21 @@ pub(crate) async fn create(node: &LocalNode, replica: &Replica, envelope: Envelo
         }
         Reply::Done | Reply::Refused(_) => Err(refused(&error)),
         other => Err(FsError::bug(format!("the rollback of a snapshot was answered with {other:?}"))),
+    }
+}
+
+/// Deletes a snapshot if it exists. Shard 0 may be waiting for the end of a generation.
+async fn roll_back(replica: &Replica, directory: InodeId, name: FileName) -> Result<Reply, FsError> {
+    loop {
+        let reply = replica.proposer.propose_own(Command::DeleteSnapshot { directory, name: name.clone() }).await?;
+        if reply != Reply::Busy {
+            return Ok(reply);
+        }
+        let named = replica.read(|view| read::named_snapshots(view, &[directory])).await?;
+        if named.iter().all(|snapshot| snapshot.name != name) {
+            return Ok(Reply::Done);
+        }
+        replica.wait_for(|summary| summary.locks.intents().next().is_none(), INTERVAL).await;
     }
 }
 
@@ -90,18 +107,9 @@ async fn try_create(
         // generation.
         broadcast(node, &read_list(replica).await?).await?;
     }
-    let generation = loop {
-        match replica.proposer.propose(envelope.clone()).await? {
-            Reply::Snapshot(generation) => break generation,
-            Reply::Busy => {
-                // Advance the generation, so that new cross-shard changes wait for the snapshot.
-                node.cluster
-                    .clock
-                    .advance_to(read::generation(&replica.kv.view(), replica.shard).unwrap_or_default().next());
-                tokio::time::sleep(PAUSE).await;
-            }
-            other => return Ok(other),
-        }
+    let generation = match end_in_root(node, replica, envelope).await? {
+        Reply::Snapshot(generation) => generation,
+        other => return Ok(other),
     };
     let snapshots = read_list(replica).await?;
     if snapshots.lack_generation(generation) {
@@ -113,6 +121,31 @@ async fn try_create(
         return Err(FsError::user(Errno::ENOENT));
     }
     Ok(Reply::Snapshot(generation))
+}
+
+/// Ends a generation in all shards without a snapshot, and returns it.
+pub(crate) async fn end_generation(node: &LocalNode, replica: &Replica) -> Result<Generation, FsError> {
+    let ending = async {
+        match end_in_root(node, replica, own_envelope(Command::EndGeneration)).await? {
+            Reply::Snapshot(generation) => broadcast(node, &read_list(replica).await?).await.map(|()| generation),
+            other => Err(FsError::bug(format!("the end of a generation was answered with {other:?}"))),
+        }
+    };
+    let ended = tokio::time::timeout(SNAPSHOT_TIMEOUT, ending).await;
+    ended.unwrap_or_else(|_| Err(FsError::unavailable("a change across shards does not finish")))
+}
+
+/// Proposes a command that ends the generation of shard 0, until it is not `Busy`.
+async fn end_in_root(node: &LocalNode, replica: &Replica, envelope: Envelope) -> Result<Reply, FsError> {
+    loop {
+        let reply = replica.proposer.propose(envelope.clone()).await?;
+        if reply != Reply::Busy {
+            return Ok(reply);
+        }
+        // Advance the generation, so that new cross-shard changes wait for its end.
+        node.cluster.clock.advance_to(read::generation(&replica.kv.view(), replica.shard).unwrap_or_default().next());
+        tokio::time::sleep(PAUSE).await;
+    }
 }
 
 async fn read_list(replica: &Replica) -> Result<Snapshots, FsError> {

@@ -28,7 +28,7 @@ pub(crate) enum PurgeFailure {
 pub(crate) struct StalledWork {
     /// For each detached directory, since when its steps fail, and why the last one did.
     purges: Mutex<BTreeMap<InodeId, (Instant, PurgeFailure)>>,
-    /// The segments that a repack has found missing or damaged.
+    /// The segments that a repack or the scrub has found missing or damaged.
     damaged: Mutex<BTreeSet<SegmentId>>,
     /// Since when logged segments cannot be moved to the store, and the last reason.
     moves: Mutex<Option<(Instant, String)>>,
@@ -78,6 +78,10 @@ impl StalledWork {
         self.damaged.lock().remove(&id);
     }
 
+    pub fn damaged(&self) -> Vec<SegmentId> {
+        self.damaged.lock().iter().copied().collect()
+    }
+
     pub fn is_damaged(&self, id: SegmentId) -> bool {
         self.damaged.lock().contains(&id)
     }
@@ -114,7 +118,7 @@ impl StalledWork {
         problems.take(PURGES_SHOWN_MAX).collect()
     }
 
-    /// A sentence if files still need segments that a repack could not read.
+    /// A sentence if files still need segments that a repack or the scrub could not read.
     pub fn damage_problem(&self, view: &impl View, shard: ShardId) -> Result<Option<String>, ReadError> {
         let known = self.damaged.lock().clone();
         for id in known {

@@ -79,12 +79,13 @@ fn unavailable(error: &dyn std::fmt::Display) -> FsError {
 pub(crate) async fn follow_splits(node: Arc<LocalNode>) {
     loop {
         node.cluster.split_applied.notified().await;
+        let split = std::mem::take(&mut *node.cluster.split_shards.lock());
         while let Err(error) = node.start_split_shards().await {
             warn!(%error, "a new shard's replica cannot be started yet");
             tokio::time::sleep(SPLIT_RETRY).await;
         }
         // Entries from before a split must not be replayed onto slots that the new shard owns.
-        for replica in node.replicas() {
+        for replica in split.into_iter().filter_map(|shard| node.replica(shard)) {
             if let Err(error) = replica.group.forget_log().await {
                 warn!(shard = %replica.shard, %error, "cannot purge the log entries from before a split");
             }

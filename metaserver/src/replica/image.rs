@@ -1,4 +1,4 @@
-//! A shard's whole state as a stream of chunks, for a replica that is too far behind the log.
+//! A shard's whole state as a stream of chunks, for a backup or a replica that is far behind.
 //!
 //! ```text
 //! chunk    version u8 | record ...
@@ -16,6 +16,7 @@ use pando_engine::keys::slots::Slots;
 use pando_engine::kv::{Batch, Kv, View};
 use pando_engine::{keys, read};
 use pando_raft::{ImageSource, MachineError};
+use pando_types::backup::ShardPosition;
 use pando_types::{Format, ShardId};
 
 const VERSION: u8 = Format::ImageChunk.only().number;
@@ -24,25 +25,49 @@ const CHUNK_BYTES: usize = 1 << 20;
 const HEAD_BYTES: usize = 8;
 
 type Chunk = Result<Bytes, MachineError>;
+type FoundPosition = Result<ShardPosition, MachineError>;
 /// A half-open range of keys.
 type Range = (Vec<u8>, Vec<u8>);
 
 /// Starts an image of the current state. A thread holds the view and produces chunks on demand.
 pub(super) fn write<K: Kv>(kv: Arc<K>, shard: ShardId) -> Result<Box<dyn ImageSource>, MachineError> {
+    start(kv, shard).map(|(_, source)| source)
+}
+
+/// Like [`write`], while entries are applied. Also returns the position of the image.
+pub(crate) fn write_at<K: Kv>(
+    kv: Arc<K>,
+    shard: ShardId,
+) -> Result<(ShardPosition, Box<dyn ImageSource>), MachineError> {
+    let (position, source) = start(kv, shard)?;
+    Ok((position?, source))
+}
+
+fn start<K: Kv>(kv: Arc<K>, shard: ShardId) -> Result<(FoundPosition, Box<dyn ImageSource>), MachineError> {
     let (chunks_to, chunks) = sync_channel(1);
     let (ready_to, ready) = sync_channel(1);
     std::thread::Builder::new()
         .name("image".into())
         .spawn(move || {
             let view = kv.view();
-            let _ = ready_to.send(());
+            let _ = ready_to.send(position(&view, shard));
             if let Err(error) = send_all(&view, shard, &chunks_to) {
                 let _ = chunks_to.send(Err(error));
             }
         })
         .map_err(MachineError::new)?;
-    ready.recv().map_err(MachineError::new)?;
-    Ok(Box::new(Chunks(chunks)))
+    Ok((ready.recv().map_err(MachineError::new)?, Box::new(Chunks(chunks))))
+}
+
+/// Fails while the state has no mark, as when an image replaces it.
+pub(crate) fn position(view: &impl View, shard: ShardId) -> FoundPosition {
+    let record = view.get(&keys::shard::applied_key(shard)).map_err(MachineError::new)?;
+    let index = record.and_then(|record| pando_raft::index_of_mark(keys::shard::decode_applied(&record).ok()?));
+    Ok(ShardPosition {
+        index: index.ok_or_else(|| MachineError::new("its state is incomplete"))?,
+        generation: read::generation(view, shard).map_err(MachineError::new)?,
+        slots: read::slots(view, shard).map_err(MachineError::new)?.runs().to_vec(),
+    })
 }
 
 struct Chunks(Receiver<Chunk>);
@@ -59,7 +84,7 @@ fn send_all(view: &impl View, shard: ShardId, to: &SyncSender<Chunk>) -> Result<
     let mut chunk = new_chunk();
     for (from, until) in ranges(&slots, shard) {
         let mut gone = false;
-        let scanned = view.scan(&from, &until, &mut |key, value| {
+        let scanned = view.scan_uncached(&from, &until, &mut |key, value| {
             chunk.put_u32_le(key.len() as u32);
             chunk.put_u32_le(value.len() as u32);
             chunk.put_slice(key);
@@ -92,7 +117,7 @@ pub(super) fn read<K: Kv>(
     chunks: &mut dyn Iterator<Item = Chunk>,
 ) -> Result<(), MachineError> {
     erase(kv, shard)?;
-    let mut reader = Reader { shard, allowed: ranges(&Slots::default(), shard), slots_seen: false };
+    let mut reader = ImageReader::new(shard);
     for chunk in chunks {
         kv.write(reader.parse(chunk?)?).map_err(MachineError::new)?;
     }
@@ -122,14 +147,18 @@ fn ranges(slots: &Slots, shard: ShardId) -> Vec<Range> {
 }
 
 /// Parses an image's chunks in order.
-struct Reader {
+pub(crate) struct ImageReader {
     shard: ShardId,
     allowed: Vec<Range>,
     slots_seen: bool,
 }
 
-impl Reader {
-    fn parse(&mut self, mut chunk: Bytes) -> Result<Batch, MachineError> {
+impl ImageReader {
+    pub fn new(shard: ShardId) -> ImageReader {
+        ImageReader { shard, allowed: ranges(&Slots::default(), shard), slots_seen: false }
+    }
+
+    pub fn parse(&mut self, mut chunk: Bytes) -> Result<Batch, MachineError> {
         let damaged = || MachineError::new("an image chunk is damaged or of another version");
         if chunk.is_empty() || chunk.get_u8() != VERSION {
             return Err(damaged());
@@ -229,7 +258,7 @@ mod tests {
             [&b""[..], b"\x02", b"\x01abc", b"\x01\xff\xff\xff\xff\xff\xff\xff\xff", b"\x01\x01\0\0\0\0\0\0\0\xff"]
         {
             let mut reader =
-                Reader { shard: ShardId(0), allowed: ranges(&Slots::all(), ShardId(0)), slots_seen: false };
+                ImageReader { shard: ShardId(0), allowed: ranges(&Slots::all(), ShardId(0)), slots_seen: false };
             assert!(reader.parse(Bytes::from_static(bad)).is_err(), "{bad:?}");
         }
     }

@@ -14,11 +14,13 @@ use pando_engine::{Applied, ComputedBatch, Effect, Engine, EngineError, Kv, read
 use pando_raft::{Flusher, ImageSource, Machine, MachineError};
 use pando_tasks::run_blocking;
 use pando_types::{Format, FormatVersion, LogEntry, Reply, codec};
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tracing::{error, warn};
 
 use super::digest::{self, DigestSlot};
+use super::last_change::{LastChange, is_change};
 use super::{ShardSummary, image};
 use crate::cluster::Cluster;
 use crate::scheduler::Scheduler;
@@ -40,6 +42,7 @@ pub(super) struct StateMachine {
     /// The shard's time, shared with the proposer.
     pub time: Arc<AtomicI64>,
     pub scheduler: Arc<Scheduler>,
+    pub last_change: Arc<Mutex<LastChange>>,
     /// The result of [`Machine::precompute`]. Any change of the state ends it.
     pub precomputed: Option<Precomputed>,
 }
@@ -67,6 +70,9 @@ impl StateMachine {
             self.adopt_stamps(&entry)?;
             let begun = Instant::now();
             let applied = self.engine.write(mark, batch).map_err(MachineError::new)?;
+            if is_change(&entry) {
+                self.note_change();
+            }
             self.scheduler.observe_apply(&[entry], took + begun.elapsed());
             return Ok(applied);
         }
@@ -75,8 +81,17 @@ impl StateMachine {
         entries.iter().try_for_each(|entry| self.adopt_stamps(entry))?;
         let begun = Instant::now();
         let applied = self.apply_with_retries(mark, &entries).map_err(MachineError::new)?;
+        if entries.iter().any(is_change) {
+            self.note_change();
+        }
         self.scheduler.observe_apply(&entries, begun.elapsed());
         Ok(applied)
+    }
+
+    /// Records that the state may have changed.
+    pub fn note_change(&self) {
+        let mut last = self.last_change.lock();
+        *last = LastChange { count: last.count + 1, generation: self.engine.generation() };
     }
 
     /// Call before the entry is written, so that an answer that shows its change also carries its
@@ -144,6 +159,7 @@ impl Machine for StateMachine {
             self.adopt_map()?;
         }
         if applied.effects.iter().any(|effect| matches!(effect, Effect::Split(_))) {
+            self.cluster.split_shards.lock().insert(self.engine.shard());
             self.cluster.split_applied.notify_one();
         }
         for effect in applied.effects {
@@ -204,6 +220,7 @@ impl Machine for StateMachine {
         self.engine.apply(mark, &[]).map_err(MachineError::new)?;
         self.cluster.clock.advance_to(self.engine.generation());
         self.publish();
+        self.note_change();
         self.adopt_map()
     }
 }

@@ -23,6 +23,7 @@ fn machine() -> StateMachine {
         digests: Arc::default(),
         time: Arc::default(),
         scheduler: Arc::new(Scheduler::new(Arc::default())),
+        last_change: Arc::default(),
         precomputed: None,
     };
     machine.apply(b"1", &[create("a")]).unwrap();

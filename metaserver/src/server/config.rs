@@ -6,6 +6,7 @@
 use std::path::PathBuf;
 
 use pando_rpc::TlsFiles;
+use pando_types::backup_settings::BackupChange;
 use pando_types::shard_map::{Labels, REPLICAS_DEFAULT};
 
 /// The default address to listen on.
@@ -56,6 +57,8 @@ pub struct Config {
     pub confirm_reads: bool,
     /// Start even if the object store cannot be opened, so that the server can be told of a move.
     pub store_is_optional: bool,
+    /// The settings of backup and scrub, which this node gives to the whole cluster at its start.
+    pub backup: BackupChange,
 }
 
 /// Settings that cannot be used.
@@ -91,6 +94,7 @@ impl Config {
             replicas: REPLICAS_DEFAULT,
             confirm_reads: false,
             store_is_optional: false,
+            backup: BackupChange::default(),
         }
     }
 
@@ -106,7 +110,13 @@ impl Config {
                 "is not 1, 3, 5 or 7; an even number survives no more failures than the odd one below",
             );
         }
-        for (key, url) in [("object_store", Some(&self.object_store)), ("s3_endpoint", self.s3_endpoint.as_ref())] {
+        let backup = self.backup.store.as_ref().and_then(Option::as_ref);
+        for (key, url) in [
+            ("object_store", Some(&self.object_store)),
+            ("s3_endpoint", self.s3_endpoint.as_ref()),
+            ("backup_store", backup.map(|store| &store.url)),
+            ("backup_s3_endpoint", backup.and_then(|store| store.s3_endpoint.as_ref())),
+        ] {
             let authority =
                 url.and_then(|u| u.split_once("://")).map_or("", |(_, rest)| rest.split('/').next().unwrap_or(""));
             if url.is_some_and(|url| url.starts_with("abfs") || url.starts_with("wasb")) {

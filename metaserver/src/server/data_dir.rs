@@ -9,6 +9,7 @@
 //! BUCKET   the S3 endpoint at which the cluster's bucket was last found (`server/store.rs`)
 //! OWNER    the last mark that this directory has put into the store (`server/ownership.rs`)
 //! RESERVE  empty, with disk space for a start on a full disk (`server/reserve.rs`)
+//! RESTORING empty; a backup is being restored into the directory (`server/restore/target.rs`)
 //! SWAP     empty; recovered databases are replacing the old ones (`server/recovery/swap.rs`)
 //! state/   the state database      log/   the Raft log
 //! ```
@@ -33,7 +34,7 @@ const LOCK: &str = "LOCK";
 /// The worker of `pando up` holds the lock for a moment after its keeper has been killed.
 const RELEASE_TIME_MAX: Duration = Duration::from_secs(1);
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(10);
-const TOKEN: &str = "TOKEN";
+pub(super) const TOKEN: &str = "TOKEN";
 const FOUNDING: &str = "FOUNDING";
 /// `pando up` keeps the data directory and the object store side by side, under these names.
 const META: &str = "meta";
@@ -227,7 +228,7 @@ impl DataDir {
 
     /// Restricts the state and log directories to their owner: both hold the content of small
     /// files.
-    fn make_private(&self) -> Result<(), DataDirError> {
+    pub(super) fn make_private(&self) -> Result<(), DataDirError> {
         for folder in [self.state(), self.log()] {
             fs::create_dir_all(&folder).map_err(|e| io_error("create", &folder, e))?;
             let mode = fs::metadata(&folder).map_err(|e| io_error("read", &folder, e))?.permissions().mode();

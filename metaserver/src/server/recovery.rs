@@ -4,9 +4,9 @@
 //! the node's own. See docs/internals/recovery.md.
 //! Invariant: a refused recovery has changed no record and no object.
 
-mod assembly;
+pub(super) mod assembly;
 mod error;
-mod old_nodes;
+pub(super) mod old_nodes;
 mod survivor;
 pub(super) mod swap;
 
@@ -37,7 +37,7 @@ use old_nodes::OldNodes;
 use survivor::Survivor;
 
 /// The block cache of each state. It is small, because most records are read once and in order.
-const CACHE_BYTES: usize = 32 << 20;
+pub(super) const CACHE_BYTES: usize = 32 << 20;
 
 /// What to recover from.
 #[derive(Debug, Clone)]
@@ -153,11 +153,12 @@ impl<'a> Recovery<'a> {
 
     async fn run(&self, is_dry_run: bool) -> Result<RecoveredCluster, RecoveryError> {
         let store = self.open_store().await?;
-        let old_nodes = OldNodes::find(&store, &self.last_map, self.node.id).await?;
+        let old_nodes = OldNodes::find(&store, &self.last_map, Some(self.node.id)).await?;
         if old_nodes.ids().is_empty() {
             return Err(RecoveryError::OnlyNode(self.directory.path().to_owned()));
         }
-        old_nodes.require_stopped(&store, self.report).await?;
+        let watched_until = old_nodes.require_silent(|time| (self.report)(RecoveryStep::Watching(time))).await?;
+        old_nodes.require_idle(&store, watched_until).await?;
         let recovered = self.build(&old_nodes).await?;
         if !is_dry_run {
             old_nodes.retire(&store).await?;
@@ -199,9 +200,9 @@ impl<'a> Recovery<'a> {
         };
         let shards = origins.iter().map(describe).collect();
         assembly.settle_intents()?;
-        let inodes = assembly.check()?;
+        let inodes = assembly.check(true)?;
         assembly.end_allowances(origins[&ShardId(0)].end.next_term())?;
-        assembly.give_to(&self.node, old_nodes.next_id, Clock::system().wall())?;
+        assembly.give_to(&self.node, old_nodes.next_id, Clock::system().wall(), None)?;
 
         let host = Host::open(&swap::staged(&self.directory.log()), RaftOptions::default())?;
         for (shard, engine) in &mut assembly.engines {

@@ -11,6 +11,7 @@ use futures::future::BoxFuture;
 use pando_engine::kv::any::AnyKv;
 use pando_raft::Host;
 use pando_types::NodeId;
+use pando_types::backup_settings::BackupChange;
 use pando_types::request::Secret;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -24,6 +25,7 @@ use crate::cluster::level::NodeLevel;
 use crate::cluster::store::NodeStore;
 use crate::collect::Collectors;
 use crate::cross_shard::{fragments, outcome, schedules, snapshots};
+use crate::node::backup_memory::BackupMemory;
 use crate::node::disk_space::DiskSpace;
 use crate::node::peers::{PeerClient, Transport};
 use crate::node::replicas::{self, RunningReplicas, SpawnTasks};
@@ -66,18 +68,31 @@ pub struct NodeParts {
     pub mounts_max: usize,
     /// The free space on the disk of the log and the state, if they are on a disk.
     pub disk_space: Option<DiskSpace>,
+    /// The time between two restore points.
+    pub backup_interval: Duration,
+    /// The settings of the backup that this node gives to its cluster.
+    pub backup_change: BackupChange,
 }
 
 /// A started node and its background tasks.
 pub struct RunningNode {
     pub(super) node: Arc<LocalNode>,
     collectors: Arc<Collectors>,
+    backup_change: BackupChange,
     tasks: Tasks,
 }
 
 impl RunningNode {
     /// Starts the node's replicas. Requests are answered only after [`RunningNode::serve`].
     pub fn start(parts: NodeParts, membership: NodeMembership) -> BoxFuture<'static, Result<RunningNode, ServerError>> {
+        RunningNode::start_with(parts, membership, true)
+    }
+
+    fn start_with(
+        parts: NodeParts,
+        membership: NodeMembership,
+        collects: bool,
+    ) -> BoxFuture<'static, Result<RunningNode, ServerError>> {
         Box::pin(async move {
             let NodeParts {
                 node,
@@ -92,6 +107,8 @@ impl RunningNode {
                 trim_rate,
                 mounts_max,
                 disk_space,
+                backup_interval,
+                backup_change,
             } = parts;
             let cluster = Arc::new(Cluster::new(node, level, store.clone(), token, clock));
             if let Some(map) = membership.joined.clone() {
@@ -99,7 +116,7 @@ impl RunningNode {
             }
             let peers = Arc::new(PeerClient::new(cluster.clone(), transport));
             let collectors = Arc::new(Collectors::new(peers.clone(), store, trim_rate));
-            let running = RunningReplicas::new(replica_tasks(collectors.clone(), session_ttl));
+            let running = RunningReplicas::new(replica_tasks(collects.then(|| collectors.clone()), session_ttl));
             let (loads, nodes_low_on_space) = (watch::Sender::default(), watch::Sender::default());
             let node = Arc::new(LocalNode {
                 cluster,
@@ -118,6 +135,7 @@ impl RunningNode {
                 poll_groups: Default::default(),
                 activity_samples: tokio::sync::Semaphore::new(pando_types::limits::ACTIVITY_SAMPLES_MAX),
                 qos: Default::default(),
+                backup: BackupMemory::new(backup_interval),
             });
             if let Err(error) = join::start_replicas(&node, &membership).await {
                 if let Err(error) = node.shutdown().await {
@@ -126,13 +144,13 @@ impl RunningNode {
                 close(node).await;
                 return Err(error);
             }
-            Ok(RunningNode { node, collectors, tasks: Tasks::default() })
+            Ok(RunningNode { node, collectors, backup_change, tasks: Tasks::default() })
         })
     }
 
     /// Starts the node's background tasks, and lets `service` answer requests with it.
     pub fn serve(&mut self, service: &Service, membership: NodeMembership) {
-        let RunningNode { node, collectors, tasks } = self;
+        let RunningNode { node, collectors, backup_change, tasks } = self;
         service.serve(node, collectors.clone());
         tasks.spawn(mover::run(node.clone()));
         tasks.spawn(replicas::follow_splits(node.clone()));
@@ -149,8 +167,22 @@ impl RunningNode {
         tasks.spawn(retag::run(node.clone()));
         tasks.spawn(crate::cross_shard::purge::run(node.clone()));
         tasks.spawn(tenants::follow_table(node.clone()));
+        tasks.spawn(crate::backup::run(node.clone(), backup_change.clone()));
+        tasks.spawn(crate::scrub::run(node.clone()));
         tasks.spawn(map::keep_current(node.clone(), membership.seeds.clone()));
         tasks.spawn(join::announce(node.clone(), membership));
+    }
+
+    /// Starts a node that answers through `service`, but neither collects nor changes anything by
+    /// itself.
+    pub(super) async fn start_for_readers(
+        parts: NodeParts,
+        membership: NodeMembership,
+        service: &Service,
+    ) -> Result<RunningNode, ServerError> {
+        let running = RunningNode::start_with(parts, membership, false).await?;
+        service.serve(&running.node, running.collectors.clone());
+        Ok(running)
     }
 
     /// Waits for a disk failure and returns its cause. The databases must then be reopened.
@@ -177,11 +209,13 @@ impl RunningNode {
 }
 
 /// The background tasks of each replica.
-fn replica_tasks(collectors: Arc<Collectors>, session_ttl: Duration) -> SpawnTasks {
+fn replica_tasks(collectors: Option<Arc<Collectors>>, session_ttl: Duration) -> SpawnTasks {
     Box::new(move |leader, effects| {
         let mut tasks = Tasks::default();
         leader.spawn_tasks(session_ttl, &mut tasks);
-        collectors.spawn(leader.clone(), effects, &mut tasks);
+        if let Some(collectors) = &collectors {
+            collectors.spawn(leader.clone(), effects, &mut tasks);
+        }
         tasks
     })
 }

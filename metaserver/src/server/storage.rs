@@ -100,6 +100,8 @@ impl Storage {
             trim_rate: self.config.trim_rate,
             mounts_max: self.config.mounts_max,
             disk_space: Some(DiskSpace::of(self.config.data.clone())),
+            backup_interval: crate::backup::INTERVAL,
+            backup_change: self.config.backup.clone(),
         };
         let running = RunningNode::start(parts, membership).await?;
         running.node.cluster.set_restored(restored);

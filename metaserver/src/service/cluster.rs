@@ -11,6 +11,7 @@ use pando_types::{Errno, ErrorKind, FsError, ShardId};
 use tokio::sync::Semaphore;
 
 use super::{Service, answer};
+use crate::backup::requests as backup;
 use crate::cross_shard::{cut_off, fragments};
 use crate::node::LocalNode;
 use crate::placement::map::refused;
@@ -58,6 +59,9 @@ pub(super) async fn dispatch(
         ClusterRequest::FindSegmentUsers(request) => answer(request, |r| store_check::find_users(node, r)).await,
         ClusterRequest::FindCrossingLinks(request) => answer(request, |r| links::find_crossing(node, r)).await,
         ClusterRequest::ListCutOffSnapshots(request) => answer(request, |_| cut_off::snapshots(node)).await,
+        ClusterRequest::MakeRestorePoint(request) => answer(request, |r| backup::make_point(node, r.is_full)).await,
+        ClusterRequest::AcceptRestore(request) => answer(request, |_| backup::accept(node)).await,
+        ClusterRequest::PinRestorePoints(request) => answer(request, |_| ready(backup::pin(node))).await,
         ClusterRequest::FragmentDirectory(request) => {
             answer(request, |r| ready(fragments::request(node, r.directory))).await
         }
@@ -100,10 +104,13 @@ async fn fsck(service: &Service, node: &LocalNode, shard: ShardId) -> Result<Fsc
 }
 
 async fn collect(service: &Service, node: &LocalNode, shard: ShardId) -> Result<Collected, FsError> {
+    let leader = node.leader(shard)?;
+    backup::require_accepted(node)?;
     // A purge that had to wait is tried again at once.
-    node.leader(shard)?.has_detached.store(true, Ordering::Release);
+    leader.has_detached.store(true, Ordering::Release);
     let collector = service.collector(shard).ok_or_else(|| FsError::unavailable("the server is stopping"))?;
-    let collected = collector.collect_now().await.ok_or_else(|| busy("a collection"))?;
+    let collected =
+        collector.collect_now(backup::release_held(node, &leader)).await.ok_or_else(|| busy("a collection"))?;
     if collected.as_ref().is_err_and(|error| error.kind == ErrorKind::Unavailable) {
         require_store(node).await?;
     }

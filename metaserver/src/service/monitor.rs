@@ -50,6 +50,7 @@ impl Service {
         let Ok(node) = node else { return };
         page.number("server_feature_level", "The cluster's feature level", node.cluster.level.present().0.into());
         crate::qos::activity::add_metrics(&node, page);
+        add_backup_metrics(&node, page);
         let replicas = node.replica_statuses();
         let count = |is: &dyn Fn(&ReplicaStatus) -> bool| replicas.iter().filter(|replica| is(replica)).count() as u64;
         page.number("server_replicas", "Replicas on this node", replicas.len() as u64);
@@ -98,6 +99,23 @@ impl Service {
             try_join_all(shards.into_iter().map(|shard| read_at_leader(&node, shard))).await.map(drop)
         })
     }
+}
+
+/// Only the leader of shard 0 knows the restore points. The other nodes report 0 for them.
+fn add_backup_metrics(node: &LocalNode, page: &mut Page) {
+    let figures = node.backup_figures();
+    let points = figures.points.unwrap_or_default();
+    let age = points.newest.map(|newest| node.cluster.clock.wall().distance(newest)).unwrap_or_default();
+    let damaged = node.leaders().iter().map(|leader| leader.stalled.damaged().len() as u64).sum();
+    page.number("server_backup_points", "Restore points", points.count);
+    page.seconds("server_backup_age_seconds", "Age of the newest restore point", age);
+    page.seconds(
+        "server_backup_lag_seconds",
+        "Time that changes have waited for a restore point",
+        node.backup.state.lock().lag(),
+    );
+    page.number("server_backup_held_bytes", "Deleted bytes that restore points hold", figures.held_bytes);
+    page.number("server_damaged_segments", "Segments that were found damaged or missing", damaged);
 }
 
 /// Reads one record, which only a leader with a majority may do.

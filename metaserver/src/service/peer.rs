@@ -14,6 +14,7 @@ use pando_types::request::{ConfirmReads, ConfirmedReads, NodeClocks, PeerRequest
 use pando_types::{Command, Errno, FsError, Reply, SegmentId, ShardId};
 
 use super::answer;
+use crate::backup::requests as backup;
 use crate::collect::segments;
 use crate::cross_shard::{away_sessions, logged, outcome, removed};
 use crate::node::LocalNode;
@@ -62,6 +63,9 @@ pub(super) async fn dispatch(node: &LocalNode, caller: &Caller, request: PeerReq
         PeerRequest::MoveLogged(request) => answer(request, |r| logged::move_now(node, r.shard).boxed()).await,
         PeerRequest::ConfirmReads(request) => answer(request, |r| confirm_reads(node, r).boxed()).await,
         PeerRequest::FindEndedSessions(request) => answer(request, |r| away_sessions::ended(node, r).boxed()).await,
+        PeerRequest::ReadChain(request) => answer(request, |r| backup::read_chain(node, r).boxed()).await,
+        PeerRequest::ConfigureBackup(request) => answer(request, |r| backup::configure(node, r.change).boxed()).await,
+        PeerRequest::ReleaseSegments(request) => answer(request, |r| ready(backup::release(node, r.died))).await,
         PeerRequest::ReadClocks(request) => {
             let clock = &node.cluster.clock;
             answer(request, |_| ready(Ok(NodeClocks { wall: clock.wall(), cluster: clock.cluster_time() }))).await

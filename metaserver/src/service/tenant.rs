@@ -242,7 +242,7 @@ impl Confined<'_> {
     /// The nodes and whether they serve, with the tenant's own figures. Of the problems, only an
     /// outage is left, because the others may name directories and machines.
     async fn report(&self) -> Result<Box<FullReport>, FsError> {
-        let FullReport { cluster, level, levels, store_moves, incompatible, client_releases: _ } =
+        let FullReport { cluster, level, levels, store_moves, incompatible, client_releases: _, backup: _ } =
             status::collect(self.node).await?;
         let ClusterReport { reporter, mount, shard_map, mut nodes, versions, certificate_ends, root, outage, .. } =
             cluster;
@@ -270,7 +270,15 @@ impl Confined<'_> {
             outage,
             problems,
         };
-        Ok(Box::new(FullReport { cluster, level, levels, store_moves, incompatible, client_releases: BTreeMap::new() }))
+        Ok(Box::new(FullReport {
+            cluster,
+            level,
+            levels,
+            store_moves,
+            incompatible,
+            client_releases: BTreeMap::new(),
+            backup: None,
+        }))
     }
 }
 

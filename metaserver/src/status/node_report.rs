@@ -36,6 +36,7 @@ pub(crate) async fn collect(node: &LocalNode, epoch: MapEpoch) -> NodeReport {
         client_releases: node.leader(ShardId(0)).map(|leader| leader.clients.releases()).unwrap_or_default(),
         problems: Vec::new(),
         certificate_end: None,
+        backup: node.backup_figures(),
     };
     add_certificate(node, &mut report);
     if let Err(error) = opened {
@@ -73,6 +74,10 @@ async fn read_led(
         problems.extend(snapshot_usage::problem(replica).await?);
         problems.extend(super::quotas::problems(&replica.summary().projects));
         problems.extend(crate::qos::bandwidth::problems(node));
+        problems.extend(node.backup.problem());
+        if node.cluster.map()?.backup.is_unaccepted {
+            problems.push("the cluster is restored, and frees no space until you run `pando backup accept`".into());
+        }
         let (sessions, staged) =
             replica.read(|view| Ok((read::sessions(view, replica.shard)?.len(), read::staged(view)?))).await?;
         let staged: BTreeSet<String> = staged.into_iter().map(|(_, place)| place).collect();

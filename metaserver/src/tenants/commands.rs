@@ -123,7 +123,7 @@ fn each_inode(command: &mut Command, visit: &mut impl FnMut(&mut InodeId, Option
         | DropHistory { .. } | SetShardMap(_) | Split { .. } | SetDivergence(_) | Revoke { .. } | PrepareDigest
         | RewindTime(_) | SetProjects(_) | MarkProject { .. } | Retag { .. } | RecallAllowance { .. }
         | GrantAllowance { .. } | NearQuota(_) | Purge { .. } | Repack(_) | SetAccessKey { .. }
-        | SkipSessions { .. } | Declare { .. } | Unlog { .. } => {
+        | SkipSessions { .. } | Declare { .. } | Unlog { .. } | EndGeneration => {
             return Err(FsError::user(Errno::EPERM));
         }
     }

@@ -24,6 +24,11 @@ const TERMS_SKIPPED: u64 = 1 << 20;
 pub struct LogEnd(LogId);
 
 impl LogEnd {
+    /// The end of a log that was kept elsewhere.
+    pub fn new(term: u64, index: u64) -> LogEnd {
+        LogEnd(LogId { leader_id: LeaderId { term, node_id: 0 }, index })
+    }
+
     /// The term from which a group continues after [`Host::begin_alone`].
     pub fn next_term(self) -> u64 {
         self.0.leader_id.term + TERMS_SKIPPED

@@ -29,5 +29,5 @@ def write(records: RecordSet) -> None:
 
 def _sizes_of_segments(records: RecordSet, name: str) -> list[int]:
     start = content.pattern(name, content.PIECE_BYTES)
-    objects = records.deployment.folder.glob("**/objects/*/*/*")
+    objects = records.deployment.folder.glob("**/objects/*/??/*")
     return [path.stat().st_size for path in objects if start in path.read_bytes()]

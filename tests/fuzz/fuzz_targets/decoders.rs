@@ -61,7 +61,7 @@ mod error {
 }
 
 /// The decoders other than those of stored values, which are selected by their [`KeyKind`] byte.
-const DECODERS: [fn(&[u8]); 12] = [
+const DECODERS: [fn(&[u8]); 14] = [
     |bytes| message::<LogEntry>(Format::LogEntry, bytes),
     |bytes| message::<Command>(Format::LogEntry, bytes),
     |bytes| message::<Reply>(Format::StoredReply, bytes),
@@ -74,6 +74,8 @@ const DECODERS: [fn(&[u8]); 12] = [
     introduction,
     statement,
     |bytes| _ = guest::run_guest(bytes),
+    |bytes| message::<pando_types::backup::BackupObject>(Format::BackupObject, bytes),
+    |bytes| _ = pando_types::backup::RestorePoint::parse(&String::from_utf8_lossy(bytes)).map(|point| point.date()),
 ];
 
 seed_with!(|| {
@@ -168,7 +170,7 @@ fn value(kind: KeyKind, bytes: &[u8]) {
         KeyKind::Xattr | KeyKind::Backlink => drop(xattr::decode(bytes.to_vec())),
         KeyKind::Orphan | KeyKind::OrphanIndex => round_trip!(bytes, Orphan::decode, Orphan::encode),
         KeyKind::Segment => round_trip!(bytes, segment::Segment::decode, segment::Segment::encode),
-        KeyKind::DeadSegment => round_trip!(bytes, segment::decode_dead, |length: &u64| segment::encode_dead(*length)),
+        KeyKind::DeadSegment => round_trip!(bytes, segment::DeadSegment::decode, segment::DeadSegment::encode),
         KeyKind::State => round_trip!(bytes, shard::ShardState::decode, shard::ShardState::encode),
         KeyKind::Applied | KeyKind::Removed => drop(shard::decode_applied(bytes)),
         KeyKind::Session => round_trip!(bytes, session::Session::decode, session::Session::encode),

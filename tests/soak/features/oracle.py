@@ -210,9 +210,10 @@ def expect_usage(root: Path, tree: Tree) -> None:
 
 
 def segment_sizes(objects: Path) -> list[int]:
-    """The objects of a store that is a directory, without the mark of its owner."""
+    """The objects of a store that is a directory, without the marks of owners and the backup."""
     sizes = []
-    for directory, _, names in os.walk(objects):
+    for directory, folders, names in os.walk(objects):
+        folders[:] = [folder for folder in folders if folder != "backup"]
         for name in names:
             if not name.startswith("OWNER"):
                 try:

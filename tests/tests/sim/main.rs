@@ -14,6 +14,7 @@
 #![recursion_limit = "256"]
 #![allow(clippy::unwrap_used)]
 
+mod backups;
 mod client;
 mod clock;
 mod disk;
@@ -167,6 +168,11 @@ fn only_one_of_concurrent_create_and_rename_gets_the_name() {
 #[test]
 fn snapshot_is_a_consistent_cut_through_all_shards() {
     run_seeds("snapshots_during_a_chain", 40);
+}
+
+#[test]
+fn every_restore_point_is_the_cut_of_a_snapshot_and_an_idle_backup_rests() {
+    run_seeds("backups", 20);
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::process::{Command, Output};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use pando_segments::{Store, StoreConfig};
+use pando_segments::{Store, StoreConfig, StoreFaults};
 
 use crate::random::seed_system;
 use crate::world::World;
@@ -105,10 +105,14 @@ fn simulate(seed: u64, scenario: &str) -> Digest {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
     runtime.block_on(async {
         let world = World::new(seed, dir.path(), store);
+        let faults = StoreFaults::new();
+        let world = if scenario == "backups" { world.with_backups(faults.clone()) } else { world };
         let world = Arc::new(if with_mounts.is_some() { world.for_mounts() } else { world });
         if let Some(scenario) = with_mounts {
             clock::follow_runtime();
             mounts::run_scenario(scenario, world.clone()).await;
+        } else if scenario == "backups" {
+            crate::backups::under_faults(world.clone(), &faults).await;
         } else {
             run_scenario(scenario, world.clone()).await;
         }

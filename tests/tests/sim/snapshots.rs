@@ -31,7 +31,7 @@ struct TakenSnapshot {
     at_most: usize,
 }
 
-async fn take(client: &mut Client, text: &str) -> Option<Generation> {
+pub async fn take(client: &mut Client, text: &str) -> Option<Generation> {
     match client.change(Command::CreateSnapshot { directory: InodeId::ROOT, name: name(text) }).await {
         Reply::Snapshot(generation) => Some(generation),
         Reply::Refused(Errno::EAGAIN) => None,

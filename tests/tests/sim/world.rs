@@ -15,7 +15,8 @@ use pando_metaserver::{
     Clock, DiskSpace, NodeLevel, NodeMembership, NodeParts, NodeStore, RunningNode, ServerError, Service, Transport,
 };
 use pando_raft::{Host, RaftOptions};
-use pando_segments::Store;
+use pando_segments::{Store, StoreFaults};
+use pando_types::backup_settings::{BackupChange, BackupKeep};
 use pando_types::hash::fnv1a;
 use pando_types::request::{
     Join, ListReplicas, MountInfo, ReadShardMap, Replica, Request, RequestMessage, Response, Secret, SplitShard,
@@ -31,6 +32,8 @@ use crate::random::Random;
 
 /// Far longer than any operation takes in a healthy cluster.
 pub const TIMEOUT: Duration = Duration::from_secs(300);
+/// No run takes a sixth of this time, after which the first round of the backup comes.
+const NO_BACKUPS: Duration = Duration::from_secs(30 * 86_400);
 const OPERATOR: &str = "operator";
 
 /// The nodes, network and event digest of one run.
@@ -41,8 +44,10 @@ pub struct World {
     options: RaftOptions,
     session_ttl: Duration,
     skew_max_ms: u64,
+    backup_interval: Duration,
+    backup_change: BackupChange,
     dir: PathBuf,
-    store: Store,
+    pub store: Store,
     began: Instant,
     /// The highest feature level of the program that new nodes run.
     pub program: Mutex<FeatureLevel>,
@@ -114,6 +119,8 @@ impl World {
             options,
             session_ttl: Duration::from_secs(3600),
             skew_max_ms: 2000,
+            backup_interval: NO_BACKUPS,
+            backup_change: BackupChange::default(),
             dir: dir.to_owned(),
             store,
             began: Instant::now(),
@@ -130,6 +137,16 @@ impl World {
             options: RaftOptions::default(),
             session_ttl: pando_rpc::time_scale::session_ttl(),
             skew_max_ms: 10,
+            ..self
+        }
+    }
+
+    /// The same world with a store in memory, and restore points that come and go within seconds.
+    pub fn with_backups(self, faults: StoreFaults) -> World {
+        World {
+            store: Store::in_memory("sim").with_faults(faults),
+            backup_interval: Duration::from_millis(1200),
+            backup_change: BackupChange { keep: Some(BackupKeep::Seconds(10)), ..BackupChange::default() },
             ..self
         }
     }
@@ -274,6 +291,8 @@ impl World {
             trim_rate: 10_000,
             mounts_max: pando_types::limits::SESSIONS_MAX,
             disk_space: Some(DiskSpace::with_probe(move || disk.is_nearly_full())),
+            backup_interval: self.backup_interval,
+            backup_change: self.backup_change.clone(),
         }
     }
 
@@ -467,7 +486,7 @@ pub async fn with_timeout<T>(what: &str, work: impl Future<Output = T>) -> T {
     }
 }
 
-fn token() -> Secret {
+pub fn token() -> Secret {
     Secret("token".into())
 }
 

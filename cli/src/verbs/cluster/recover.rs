@@ -46,10 +46,7 @@ fn server_directory(path: &Path) -> anyhow::Result<PathBuf> {
 
 fn show_step(progress: &mut ProgressLine, step: RecoveryStep) {
     match step {
-        RecoveryStep::Watching(time) => output::report(&format!(
-            "some nodes cannot be reached; unless they change a file within {} s, they count as lost",
-            time.as_secs()
-        )),
+        RecoveryStep::Watching(time) => output::report(&output::nodes::watch_notice(time)),
         RecoveryStep::Copying(shard) => progress.tick(|_| format!("copying shard {shard}")),
         RecoveryStep::Checking => progress.tick(|_| "checking the metadata".into()),
     }

@@ -216,7 +216,9 @@ fn damaged_segments_are_reported() {
     broken("says 9 live bytes", |s| s.put(segment::key(s.segment(1)), live(9)));
     broken("says 11 live bytes", |s| s.put(segment::key(s.segment(1)), live(11)));
     broken("and no record", |s| s.delete(segment::key(s.segment(1))));
-    broken("dead and in use", |s| s.put(segment::dead_key(s.segment(1)), segment::encode_dead(10)));
+    broken("dead and in use", |s| {
+        s.put(segment::dead_key(s.segment(1)), segment::DeadSegment { length: 10, died: None }.encode())
+    });
     broken("slot 0 says", |s| s.put(usage::key(SlotId(0)), SlotUsage { inodes: 1, bytes: 1 }.encode()));
     broken("in snapshots only", |s| {
         s.put(usage::snapshot_usage_key(SlotId(0)), SlotUsage { inodes: 1, bytes: 1 }.encode())

@@ -160,7 +160,7 @@ impl<V: View> Check<'_, V> {
 
     pub(super) fn dead_segment(&mut self, key: &[u8], value: &[u8]) -> Result<(), EngineError> {
         let id = segment::parse(key)?;
-        segment::decode_dead(value)?;
+        segment::DeadSegment::decode(value)?;
         self.report.dead_segments += 1;
         let live = self.view.get(&segment::key(id))?.is_some();
         self.expect(!live, || format!("segment {id} is dead and in use"));

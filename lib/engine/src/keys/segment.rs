@@ -1,16 +1,17 @@
 //! Segment accounting: live bytes of each segment, and segments that are dead.
 //!
 //! Live: key (slot, session, sequence u64); value version, length, live, birth u64. Dead: the same
-//! key under its own kind; value version, length u64. Invariants: live = sum of the extents in it,
-//! never 0; a segment is live or dead, not both.
+//! key under its own kind; value version, length u64, and in version 2 died u64.
+//! Invariants: live = sum of the extents in it, never 0; a segment is live or dead, not both.
 
-use pando_types::{Format, FormatVersion, Generation, SegmentId, SessionId};
+use pando_types::{FeatureLevel, Format, FormatVersion, Generation, SegmentId, SessionId};
 
 use super::layout::Fields;
 use super::{KeyKind, prefix, split};
 use crate::error::Corrupt;
 
-const DEAD_SEGMENT_VERSION: &FormatVersion = Format::DeadSegment.only();
+const DEAD_SEGMENT_VERSION: &FormatVersion = Format::DeadSegment.at(FeatureLevel::FIRST);
+const HELD_SEGMENT_VERSION: &FormatVersion = Format::DeadSegment.at(FeatureLevel::BACKUPS);
 const LIVE_SEGMENT_VERSION: &FormatVersion = Format::LiveSegment.only();
 
 /// The live record's value.
@@ -20,7 +21,7 @@ pub struct Segment {
     pub length: u64,
     /// Bytes that extents refer to.
     pub live: u64,
-    /// Generation of the last write.
+    /// Generation of its commit, or of its last write before [`FeatureLevel::BACKUPS`].
     pub birth: Generation,
 }
 
@@ -41,18 +42,37 @@ pub fn dead_key(id: SegmentId) -> Vec<u8> {
 }
 
 /// The dead record's value.
-pub fn encode_dead(length: u64) -> Vec<u8> {
-    let mut value = vec![DEAD_SEGMENT_VERSION.number];
-    value.extend_from_slice(&length.to_le_bytes());
-    value
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DeadSegment {
+    pub length: u64,
+    /// The generation of its death, if it was alive at the end of an earlier one. The restore
+    /// points of those generations need it.
+    pub died: Option<Generation>,
 }
 
-/// Returns the length of a dead segment.
-pub fn decode_dead(bytes: &[u8]) -> Result<u64, Corrupt> {
-    let mut fields = Fields::value(Format::DeadSegment, bytes)?;
-    let length = fields.u64()?;
-    fields.end()?;
-    Ok(length)
+impl DeadSegment {
+    /// Whether a restore point may need it, if the oldest one has the generation `released`.
+    pub fn is_held(&self, released: Generation) -> bool {
+        self.died > Some(released)
+    }
+
+    pub fn encode(&self) -> Vec<u8> {
+        let version = if self.died.is_some() { HELD_SEGMENT_VERSION } else { DEAD_SEGMENT_VERSION };
+        let mut value = vec![version.number];
+        value.extend_from_slice(&self.length.to_le_bytes());
+        if let Some(died) = self.died {
+            value.extend_from_slice(&died.0.to_le_bytes());
+        }
+        value
+    }
+
+    pub fn decode(bytes: &[u8]) -> Result<DeadSegment, Corrupt> {
+        let mut fields = Fields::value(Format::DeadSegment, bytes)?;
+        let length = fields.u64()?;
+        let died = if bytes[0] == HELD_SEGMENT_VERSION.number { Some(Generation(fields.u64()?)) } else { None };
+        fields.end()?;
+        Ok(DeadSegment { length, died })
+    }
 }
 
 /// Segment of a live or dead record's key.
@@ -97,7 +117,7 @@ mod tests {
         assert_eq!(dead_key(id), [&head(0x27)[..], &rest].concat());
         let segment = Segment { length: 4, live: 5, birth: Generation(6) };
         assert_eq!(segment.encode(), [1, 4, 0, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0, 6, 0, 0, 0, 0, 0, 0, 0]);
-        assert_eq!(encode_dead(9), [1, 9, 0, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(DeadSegment { length: 9, died: None }.encode(), [1, 9, 0, 0, 0, 0, 0, 0, 0]);
     }
 
     proptest! {
@@ -105,14 +125,15 @@ mod tests {
         fn round_trip(session: u64, sequence: u64, numbers: [u64; 3]) {
             let id = SegmentId { session: SessionId(session), sequence };
             prop_assert_eq!(parse(&dead_key(id)).unwrap(), id);
-            prop_assert_eq!(decode_dead(&encode_dead(numbers[0])).unwrap(), numbers[0]);
+            let dead = DeadSegment { length: numbers[0], died: Some(Generation(numbers[1])) };
+            prop_assert_eq!(DeadSegment::decode(&dead.encode()).unwrap(), dead);
             let segment = Segment { length: numbers[0], live: numbers[1], birth: Generation(numbers[2]) };
             prop_assert_eq!(Segment::decode(&segment.encode()).unwrap(), segment);
         }
 
         #[test]
         fn any_bytes_decode_or_are_corrupt(bytes in proptest::collection::vec(any::<u8>(), 0..40)) {
-            let _ = (parse(&bytes), Segment::decode(&bytes), decode_dead(&bytes));
+            let _ = (parse(&bytes), Segment::decode(&bytes), DeadSegment::decode(&bytes));
         }
     }
 }

@@ -1,12 +1,12 @@
 //! Counts the live bytes of segments, which are the bytes that extents refer to.
 
-use pando_types::{Reply, SegmentId};
+use pando_types::{FeatureLevel, Generation, Reply, SegmentId};
 
 use super::OpError;
 use crate::effect::Effect;
 use crate::error::{Corrupt, EngineError};
 use crate::keys::logged;
-use crate::keys::segment::{self, Segment};
+use crate::keys::segment::{self, DeadSegment, Segment};
 use crate::kv::View;
 use crate::txn::Txn;
 
@@ -18,7 +18,7 @@ pub(super) fn is_known<V: View>(txn: &Txn<'_, V>, id: SegmentId) -> Result<bool,
 /// Records a new segment. It is dead at once if it has no live bytes.
 pub(super) fn add<V: View>(txn: &mut Txn<'_, V>, id: SegmentId, length: u64, live: u64) {
     if live == 0 {
-        return mark_dead(txn, id, length);
+        return mark_dead(txn, id, DeadSegment { length, died: None });
     }
     let birth = txn.generation();
     txn.put(segment::key(id), Segment { length, live, birth }.encode());
@@ -28,7 +28,8 @@ pub(super) fn add<V: View>(txn: &mut Txn<'_, V>, id: SegmentId, length: u64, liv
 pub(super) fn share<V: View>(txn: &mut Txn<'_, V>, id: SegmentId, bytes: u64) -> Result<(), EngineError> {
     let wrong = || Corrupt(format!("segment {id} has extents and no live bytes"));
     let record = Segment::decode(&txn.get(&segment::key(id))?.ok_or_else(wrong)?)?;
-    let (live, birth) = (record.live.saturating_add(bytes), txn.generation());
+    let live = record.live.saturating_add(bytes);
+    let birth = birth_after_change(txn, &record);
     txn.put(segment::key(id), Segment { live, birth, ..record }.encode());
     Ok(())
 }
@@ -40,7 +41,7 @@ pub(super) fn release<V: View>(txn: &mut Txn<'_, V>, id: SegmentId, bytes: u64) 
     let record = Segment::decode(&value)?;
     let live = record.live.checked_sub(bytes).ok_or_else(wrong)?;
     if live > 0 {
-        let birth = txn.generation();
+        let birth = birth_after_change(txn, &record);
         txn.put(segment::key(id), Segment { live, birth, ..record }.encode());
         return Ok(());
     }
@@ -49,13 +50,19 @@ pub(super) fn release<V: View>(txn: &mut Txn<'_, V>, id: SegmentId, bytes: u64) 
         // The store has nothing to delete.
         txn.delete(logged::key(id));
     } else {
-        mark_dead(txn, id, record.length);
+        let is_in_a_point = birth_after_change(txn, &record) < txn.generation();
+        let died = is_in_a_point.then(|| txn.generation());
+        mark_dead(txn, id, DeadSegment { length: record.length, died });
     }
     Ok(())
 }
 
-fn mark_dead<V: View>(txn: &mut Txn<'_, V>, id: SegmentId, length: u64) {
-    txn.put(segment::dead_key(id), segment::encode_dead(length));
+fn birth_after_change<V: View>(txn: &Txn<'_, V>, record: &Segment) -> Generation {
+    if txn.level() >= FeatureLevel::BACKUPS { record.birth } else { txn.generation() }
+}
+
+fn mark_dead<V: View>(txn: &mut Txn<'_, V>, id: SegmentId, record: DeadSegment) {
+    txn.put(segment::dead_key(id), record.encode());
     txn.effect(Effect::SegmentDead(id));
 }
 

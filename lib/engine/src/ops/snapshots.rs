@@ -51,6 +51,23 @@ pub(super) fn create<V: View>(
     Ok(Reply::Snapshot(generation))
 }
 
+/// ENOSPC; EINVAL outside shard 0. Busy while a cross-shard change is prepared here.
+pub(super) fn end_generation<V: View>(txn: &mut Txn<'_, V>) -> Result<Reply, OpError> {
+    if txn.shard() != ShardId(0) {
+        return Err(Errno::EINVAL.into());
+    }
+    let generation = txn.generation();
+    let known = txn.snapshots().clone();
+    if generation == Generation::LAST || known.version == u64::MAX {
+        return Err(Errno::ENOSPC.into());
+    }
+    if !txn.advance_generation(generation.next()) {
+        return Err(OpError::Busy);
+    }
+    txn.set_snapshots(Snapshots { version: known.version + 1, upto: generation, ..known });
+    Ok(Reply::Snapshot(generation))
+}
+
 /// Whether a user may make another snapshot. `owners` has a uid for each snapshot of a user.
 fn has_share(uid: u32, owners: &[u32], total: usize) -> bool {
     owners.iter().filter(|owner| **owner == uid).count() < SNAPSHOTS_PER_USER_MAX

@@ -14,6 +14,7 @@ use pando_types::{
 };
 
 use crate::error::{Corrupt, ReadError};
+use crate::keys::segment::DeadSegment;
 use crate::keys::shard::{self, ShardState};
 use crate::keys::slots::{self, Slots};
 use crate::keys::usage::{self, SlotUsage};
@@ -92,14 +93,39 @@ pub fn free_orphans(view: &impl View, shard: ShardId, limit: usize) -> Result<Ve
     Ok(free)
 }
 
-/// Segments that nothing refers to, at most `limit`: their objects may be deleted.
+/// Segments that nothing refers to, at most `limit`.
 pub fn dead_segments(view: &impl View, shard: ShardId, limit: usize) -> Result<Vec<SegmentId>, ReadError> {
+    Ok(dead_records(view, shard, None, limit)?.into_iter().map(|(id, _)| id).collect())
+}
+
+/// Up to `limit` dead segments that follow the segment `last`.
+pub fn dead_records(
+    view: &impl View,
+    shard: ShardId,
+    last: Option<SegmentId>,
+    limit: usize,
+) -> Result<Vec<(SegmentId, DeadSegment)>, ReadError> {
+    let unread = Slots::of([(last.map_or(SlotId(0), SegmentId::slot), SlotId(SlotId::COUNT - 1))]);
+    let parse = |key: &[u8], value: &[u8]| Ok((segment::parse(key)?, DeadSegment::decode(value)?));
     let mut dead = Vec::new();
-    each_slot(view, shard, |slot| {
+    each_slot_of(view, slots(view, shard)?.intersection(&unread).runs(), |slot| {
         let prefix = keys::slot_prefix(slot, KeyKind::DeadSegment);
-        dead.extend(collect(view, &prefix, &after(&prefix), limit - dead.len(), |key, _| segment::parse(key))?);
+        let from =
+            last.filter(|last| last.slot() == slot).map_or(prefix.clone(), |last| after(&segment::dead_key(last)));
+        dead.extend(collect(view, &from, &after(&prefix), limit - dead.len(), parse)?);
         Ok(dead.len() < limit)
     })?;
+    Ok(dead)
+}
+
+/// The records of those of `ids` that are dead.
+pub fn dead_records_of(view: &impl View, ids: &[SegmentId]) -> Result<Vec<(SegmentId, DeadSegment)>, ReadError> {
+    let mut dead = Vec::new();
+    for id in ids {
+        if let Some(value) = view.get(&segment::dead_key(*id))? {
+            dead.push((*id, DeadSegment::decode(&value)?));
+        }
+    }
     Ok(dead)
 }
 

@@ -258,6 +258,7 @@ impl Model {
             | Command::Detach { .. }
             | Command::Purge { .. }
             | Command::Repack(_)
+            | Command::EndGeneration
             | Command::Unlog { .. }
             | Command::Publish(_)
             | Command::RenameIf(..)

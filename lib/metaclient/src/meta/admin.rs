@@ -7,12 +7,13 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use futures::{StreamExt, TryStreamExt};
+use pando_types::backup::RestorePoint;
 use pando_types::comparison::Comparison;
 use pando_types::request::{
-    Answer, ChangeNode, CollectGarbage, Collected, CompareReplicas, FragmentDirectory, FsckReport, ListSchedules,
-    ListStaged, MountInfo, MoveReplica, MoveStore, NodeChange, RaiseLevel, ReadActivity, ReadMountInfo, ReadShardMap,
-    ReadSnapshotTotals, ReadStatus, ReadTotals, RunFsck, SplitShard, Status, StoreCheck, SumTotals, Totals,
-    TransferShard,
+    AcceptRestore, Answer, ChangeNode, CollectGarbage, Collected, CompareReplicas, FragmentDirectory, FsckReport,
+    ListSchedules, ListStaged, MakeRestorePoint, MountInfo, MoveReplica, MoveStore, NodeChange, PinRestorePoints,
+    RaiseLevel, ReadActivity, ReadMountInfo, ReadShardMap, ReadSnapshotTotals, ReadStatus, ReadTotals, RunFsck,
+    SplitShard, Status, StoreCheck, SumTotals, Totals, TransferShard,
 };
 use pando_types::shard_map::ShardMap;
 use pando_types::{
@@ -109,6 +110,21 @@ impl Meta {
         time_max: Duration,
     ) -> Result<StoreCheck, FsError> {
         self.connection().call_long(ROOT_SLOT, MoveStore { url, s3_endpoint }, Instant::now() + time_max).await
+    }
+
+    /// Makes a restore point now. A full one shares no object with earlier ones.
+    pub async fn make_restore_point(&self, is_full: bool, time_max: Duration) -> Result<RestorePoint, FsError> {
+        self.connection().call_long(ROOT_SLOT, MakeRestorePoint { is_full }, Instant::now() + time_max).await
+    }
+
+    /// Lets a restored cluster delete segments. Returns whether it has waited for that.
+    pub async fn accept_restore(&self) -> Result<bool, FsError> {
+        self.calls.ask(ROOT_SLOT, AcceptRestore).await
+    }
+
+    /// Keeps all restore points for the next minute.
+    pub async fn pin_restore_points(&self) -> Result<(), FsError> {
+        self.calls.ask(ROOT_SLOT, PinRestorePoints).await
     }
 
     /// Asks the leader of a shard to hand leadership to another node.

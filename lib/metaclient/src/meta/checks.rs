@@ -65,6 +65,12 @@ impl Meta {
             lost.extend(page.lost);
             next = page.next;
         }
+        Ok(StoreReport { segments, lost_files: self.files_of_segments(&lost, deadline).await? })
+    }
+
+    /// The files that have bytes in some segments, which are sorted by slot.
+    #[doc(hidden)]
+    pub async fn files_of_segments(&self, lost: &[SegmentId], deadline: Instant) -> Result<Vec<ReportedFile>, FsError> {
         let mut files = Vec::new();
         for of_slot in lost.chunk_by(|one, other| one.slot() == other.slot()) {
             for batch in of_slot.chunks(SEGMENTS_PER_SEARCH_MAX) {
@@ -72,7 +78,7 @@ impl Meta {
                 files.extend(self.segment_users(batch, true, deadline).await?);
             }
         }
-        Ok(StoreReport { segments, lost_files: self.with_paths(files).await? })
+        self.with_paths(files).await
     }
 
     /// The files that need some segments of one slot.

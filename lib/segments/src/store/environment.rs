@@ -70,6 +70,22 @@ impl Environment {
         variables.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
     }
 
+    /// Gives each variable `PREFIXNAME` the name `NAME`. If there is one, the clouds' other
+    /// variables are left out, so that the keys of two accounts never mix.
+    pub fn overridden_by(mut self, prefix: &str) -> Environment {
+        const CLOUDS: [&str; 3] = ["AWS_", "GOOGLE_", "AZURE_"];
+        let is_of_cloud = |name: &str| CLOUDS.iter().any(|cloud| name.starts_with(cloud));
+        let renamed = self.variables.iter().filter_map(|(name, value)| Some((name.strip_prefix(prefix)?, value)));
+        let own = Vec::from_iter(
+            renamed.filter(|(name, _)| is_of_cloud(name)).map(|(name, value)| (name.into(), value.clone())),
+        );
+        if !own.is_empty() {
+            self.variables.retain(|name, _| !is_of_cloud(name) || name.contains("METADATA"));
+            self.variables.extend(own);
+        }
+        self
+    }
+
     /// Sets the endpoint to use if neither a variable nor the profile names one.
     pub fn with_default_endpoint(self, default_endpoint: Option<String>) -> Environment {
         Environment { default_endpoint, ..self }

@@ -8,7 +8,7 @@ use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::DirBuilderExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
@@ -53,6 +53,17 @@ fn make_folders(root: &Path, cluster: &str, store: &str) -> Result<(), SegmentEr
     }
     if made {
         sync_folder(&folder, store)?;
+    }
+    Ok(())
+}
+
+/// Durably creates the folders of a relative `path`. Fails if `top` is missing.
+pub(super) fn make_parents(mut top: PathBuf, path: &str, store: &str) -> Result<(), SegmentError> {
+    for name in Path::new(path).parent().into_iter().flatten() {
+        if make(&top.join(name)).map_err(|e| classify_io(&e, store))? {
+            sync_folder(&top, store)?;
+        }
+        top.push(name);
     }
     Ok(())
 }

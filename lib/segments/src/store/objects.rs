@@ -161,7 +161,7 @@ impl Objects {
     }
 
     /// Fails if the object's folder is missing, which suggests an unmounted disk.
-    async fn require_folder(&self, key: &Path) -> Result<(), RequestFailure> {
+    pub(super) async fn require_folder(&self, key: &Path) -> Result<(), RequestFailure> {
         let Some(object) = self.directory.as_ref().map(|root| root.join(key.as_ref())) else { return Ok(()) };
         // Unlike stat, open makes NFS revalidate the folder and its cached missing names.
         match object.parent() {
@@ -300,7 +300,7 @@ impl Objects {
     }
 
     pub(super) fn classify(&self, error: &object_store::Error) -> RequestFailure {
-        classify(error, &self.name, self.directory.is_some())
+        classify(error, &self.name, self.bucket.is_none())
     }
 
     /// Runs `one_try` until it succeeds, fails permanently, or the retry policy gives up.

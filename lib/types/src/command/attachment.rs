@@ -30,7 +30,7 @@ impl Command {
             | DropHistory { .. } | SetShardMap(_) | Split { .. } | SetDivergence(_) | Revoke { .. } | PrepareDigest
             | RewindTime(_) | SetProjects(_) | MarkProject { .. } | Retag { .. } | RecallAllowance { .. }
             | GrantAllowance { .. } | Purge { .. } | Repack(_) | SetAccessKey { .. } | CommitLogged(..)
-            | Unlog { .. } | Declare { .. } => (None, None),
+            | Unlog { .. } | Declare { .. } | EndGeneration => (None, None),
         };
         first.into_iter().chain(second.filter(|second| first != Some(*second)))
     }

@@ -162,7 +162,7 @@ impl Command {
             TakeNames { parts, .. } => change(AnyLeader, Nothing).plus_bytes(size::moved_names(parts)),
             ReleaseNames { directory, .. } => change(Leader, Nothing).at(*directory),
             SetSnapshots(snapshots) => change(AnyLeader, Nothing).plus_numbers(2 * snapshots.live.len()),
-
+            EndGeneration => change(Leader, Nothing).since(3),
             OpenSession | ReopenSession { .. } | JoinSession { .. } => bookkeeping(Leader),
             OpenTenantSession { .. } => bookkeeping(Leader).since(2),
             SkipSessions { .. } | Declare { .. } => bookkeeping(Leader).since(3),
@@ -211,7 +211,8 @@ impl Command {
             | DropHistory { .. } | SetShardMap(_) | Split { .. } | SetDivergence(_) | Revoke { .. } | PrepareDigest
             | RewindTime(_) | SetProjects(_) | MarkProject { .. } | Retag { .. } | RecallAllowance { .. }
             | GrantAllowance { .. } | NearQuota(_) | Adopt { .. } | Purge { .. } | Repack(_) | SetAccessKey { .. }
-            | Annotate { .. } | SkipSessions { .. } | CommitLogged(..) | Unlog { .. } | Declare { .. } => {}
+            | Annotate { .. } | SkipSessions { .. } | CommitLogged(..) | Unlog { .. } | Declare { .. }
+            | EndGeneration => {}
             // Its sender has sorted the names into fragments.
             Publish(_) => {}
         }

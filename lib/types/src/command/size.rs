@@ -124,7 +124,8 @@ pub(super) fn shard_map(map: &ShardMap) -> usize {
     };
     let numbers = 3 * map.ranges.len() + map.shards.iter().map(|shard| 3 + shard.replicas.len()).sum::<usize>();
     let store = map.store.as_ref().map_or(0, |store| bytes(&store.url) + store.s3_endpoint.as_ref().map_or(0, bytes));
-    numbers * NUMBER_BYTES + map.nodes.iter().map(node).sum::<usize>() + store
+    let backup = map.backup.store.as_ref().map_or(0, |at| bytes(&at.url) + at.s3_endpoint.as_ref().map_or(0, bytes));
+    (numbers + 3) * NUMBER_BYTES + map.nodes.iter().map(node).sum::<usize>() + store + backup
 }
 
 pub(super) fn projects(projects: &Projects) -> usize {

@@ -133,6 +133,7 @@ formats! {
     }
     DeadSegment "dead segment record" {
         1, level 1, since (0, 1, 0), ALWAYS, b"\x01\x09\0\0\0\0\0\0\0";
+        2, level 3, since (0, 3, 0), ALWAYS, b"\x02\x09\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0";
     }
     FileLock "file lock record" {
         1, level 1, since (0, 1, 0), ALWAYS, b"\x01\0\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0\x06\0\
@@ -159,7 +160,7 @@ formats! {
         2, level 2, since (0, 2, 0), ALWAYS, b"\x02\x02\x01\x01\0\xff\xff\x3f\0\x01\0\x01\x01\x01\x01\x01\x01\
             \x03\x68\x3a\x31\0\0\0\0\x02\x03\0\x01\x01\x06\x73\x33\x3a\x2f\x2f\x62\0";
         3, level 3, since (0, 3, 0), ALWAYS, b"\x03\x03\x01\x01\0\xff\xff\x3f\0\x01\0\x01\x01\x01\x01\x01\x01\
-            \x03\x68\x3a\x31\0\0\0\0\x02\x03\0\x01\x01\x06\x73\x33\x3a\x2f\x2f\x62\0\x07";
+            \x03\x68\x3a\x31\0\0\0\0\x02\x03\0\x01\x01\x06\x73\x33\x3a\x2f\x2f\x62\0\x07\0\0\0\0";
     }
     Slots "slots record" {
         1, level 1, since (0, 1, 0), ALWAYS, b"\x01\x01\0\0\0\x02\0\0\0\x07\0\0\0\x08\0\0\0";
@@ -256,9 +257,9 @@ formats! {
         2, level 2, since (0, 2, 0), ALWAYS, b"\x38\x8b\xcf\x8f\x18\x6d\x2f\x62\x02\x01\x01\0\xff\xff\x3f\0\
             \x01\0\x01\x01\x01\x01\x01\x01\x03\x68\x3a\x31\0\0\0\0\x02\x03\0\x01\x01\x06\x73\x33\x3a\
             \x2f\x2f\x62\0";
-        3, level 3, since (0, 3, 0), ALWAYS, b"\x50\xe6\x63\x73\x64\xb0\x3e\x0e\x03\x01\x01\0\xff\xff\x3f\0\
+        3, level 3, since (0, 3, 0), ALWAYS, b"\x39\x1d\x78\x13\x02\x4b\x6d\xee\x03\x01\x01\0\xff\xff\x3f\0\
             \x01\0\x01\x01\x01\x01\x01\x01\x03\x68\x3a\x31\0\0\0\0\x02\x03\0\x01\x01\x06\x73\x33\x3a\
-            \x2f\x2f\x62\0\x07";
+            \x2f\x2f\x62\0\x07\0\0\0\0";
     }
     RestoredFile "file RESTORED" {
         1, level 1, since (0, 3, 0), ALWAYS, b"version = 1\nprevious = 5\nown = 7\nis_pending = true\n";
@@ -271,6 +272,9 @@ formats! {
             \x01\0\0\0\x77\x57\xcb\x49\x0c\0\0\0\0\0\0\0\x02\0\0\0\x01\0\0\0\xaf\xce\xac\xba\xca\x01\
             \x59\x93\0\0\0\0\x09\xf5\xbf\x5f\x02\x01\0\0\0\0\0\0\x04\x03\0\0\0\0\0\0\0\0\0\0\xd1\xcb\
             \xc0\x12\x01\0\0\0\x50\x53\x45\x47";
+    }
+    BackupObject "object of a backup" {
+        1, level 3, since (0, 3, 0), ALWAYS, b"\x01\x02\x07\x02\0\x02hi";
     }
     OwnerMark "ownership mark" {
         1, level 1, since (0, 2, 0), ALWAYS, b"version = 1\nnumber = 7\nid = \"00ff\"\nrunning_at = \"h:1\"\n";

@@ -5,12 +5,14 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::access::{EvictSession, ListRevoked, ListSessions, SessionReport, SetRevoked};
+use super::backup::{AcceptRestore, MakeRestorePoint, PinRestorePoints};
 use super::checks::{
     CheckSegments, CheckedSegments, FindCrossingLinks, FindSegmentUsers, FoundFiles, ListCutOffSnapshots,
 };
 use super::keys::{AccessKeyReport, CreateAccessKey, FindAccessKey, ListAccessKeys, RevokeAccessKey};
 use super::{ChangeProject, RecountProjects};
 use crate::attr::Timestamp;
+use crate::backup::RestorePoint;
 use crate::comparison::Comparison;
 use crate::ids::{InodeId, NodeId, ShardId};
 use crate::level::FeatureLevel;
@@ -47,6 +49,9 @@ request_group! {
         FindSegmentUsers => FoundFiles,
         FindCrossingLinks => FoundFiles,
         ListCutOffSnapshots => Vec<NamedSnapshot>,
+        MakeRestorePoint => RestorePoint,
+        AcceptRestore => bool,
+        PinRestorePoints => (),
     }
 }
 

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::access::{CountTenantSessions, ReadInodeProjects, ReadNewerProjects, TenantSessions};
+use super::backup::{ChainReport, ConfigureBackup, ReadChain, ReleaseSegments};
 use super::bandwidth::ReportCommitted;
 use super::copies::{ConfirmReads, ConfirmedReads};
 use super::{
@@ -15,7 +16,7 @@ use super::{
 use crate::attr::Timestamp;
 use crate::command::{Command, Reply};
 use crate::comparison::DigestProgress;
-use crate::epoch::{Incarnation, MapEpoch};
+use crate::epoch::{Generation, Incarnation, MapEpoch};
 use crate::ids::{InodeId, NodeId, RaftId, SegmentId, SessionId, ShardId, SlotId};
 use crate::intent::{IntentId, Step};
 use crate::level::FeatureLevel;
@@ -58,6 +59,9 @@ request_group! {
         MoveLogged => (),
         ConfirmReads => ConfirmedReads,
         FindEndedSessions => Vec<SessionId>,
+        ReadChain => Box<ChainReport>,
+        ConfigureBackup => (),
+        ReleaseSegments => Option<Generation>,
     }
 }
 

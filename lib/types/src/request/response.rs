@@ -132,6 +132,9 @@ responses! {
     Copies(super::Copies),
     ConfirmedReads(super::ConfirmedReads),
     SessionIds(Vec<SessionId>),
+    RestorePoint(crate::backup::RestorePoint),
+    Chain(Box<super::ChainReport>),
+    Released(Option<crate::epoch::Generation>),
 }
 
 impl Answer for () {

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
+use pando_types::backup::BackupObject;
 use pando_types::codec::with_level;
 use pando_types::comparison::Comparison;
 use pando_types::fragments::{Cut, Fragments};
@@ -37,6 +38,7 @@ const FORMATS: &[(Format, Trace)] = &[
     (Format::FragmentMap, layout::<Fragments>),
     (Format::FragmentCut, layout::<Cut>),
     (Format::MapFile, layout::<ShardMap>),
+    (Format::BackupObject, layout::<BackupObject>),
     (Format::Message, || &layout::<RequestMessage>() | &layout::<ResponseMessage>()),
 ];
 

@@ -8,10 +8,11 @@ use std::sync::Arc;
 
 use pando_engine::keys::slots::Slots;
 use pando_engine::{Engine, Kv, fsck, read};
+use pando_types::backup_settings::BackupSettings;
 use pando_types::project::Round;
 use pando_types::request::Links;
 use pando_types::shard_map::{Node, Shard, ShardMap, SlotRange};
-use pando_types::{Command, FeatureLevel, LogEntry, MapEpoch, NodeId, Reply, ShardId, Timestamp};
+use pando_types::{Command, FeatureLevel, LogEntry, MapEpoch, NodeId, Reply, ShardId, Snapshots, Timestamp};
 
 use super::RecoveryError;
 use crate::incarnation::skip_sessions;
@@ -20,7 +21,7 @@ use crate::replica::propose::own_envelope;
 const ROOT_SHARD: ShardId = ShardId(0);
 
 /// All shards of a cluster, in one store.
-pub(super) struct Assembly<K: Kv> {
+pub(in crate::server) struct Assembly<K: Kv> {
     kv: Arc<K>,
     pub engines: BTreeMap<ShardId, Engine<K>>,
     pub level: FeatureLevel,
@@ -76,8 +77,35 @@ impl<K: Kv> Assembly<K> {
         Ok(())
     }
 
+    /// Ends all sessions and the generation, so that the segments which die from now on are held.
+    pub fn end_sessions_and_generation(&mut self) -> Result<(), RecoveryError> {
+        self.apply(ROOT_SHARD, Command::EndGeneration)?;
+        let snapshots = Snapshots::clone(self.engines[&ROOT_SHARD].snapshots());
+        for shard in self.shards() {
+            self.apply(shard, Command::SetSnapshots(Box::new(snapshots.clone())))?;
+            let sessions = read::sessions(&self.kv.view(), shard)?;
+            for session in sessions {
+                self.apply(shard, Command::CloseSession { session })?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes staged segments count as lost, so that no reader waits for their upload.
+    pub fn give_up_staged(&mut self) -> Result<(), RecoveryError> {
+        let staged = read::staged(&self.kv.view())?;
+        staged
+            .into_iter()
+            .try_for_each(|(session, _)| self.apply(ROOT_SHARD, Command::Stage { session, place: None }).map(drop))
+    }
+
+    /// Whether names are on their way to fragments. Two shards have them then.
+    pub fn has_moving_names(&self) -> bool {
+        self.engines.values().any(|engine| engine.locks().moving().next().is_some())
+    }
+
     /// Checks each shard, and what they know of each other. Returns the number of inodes.
-    pub fn check(&self) -> Result<u64, RecoveryError> {
+    pub fn check(&self, compares_links: bool) -> Result<u64, RecoveryError> {
         let root = &self.engines[&ROOT_SHARD];
         let mut inodes = 0;
         let mut names = Links::default();
@@ -96,7 +124,7 @@ impl<K: Kv> Assembly<K> {
             names = names.and(report.names_of_others);
             links = links.and(report.links_from_others);
         }
-        if names != links {
+        if compares_links && names != links {
             return Err(RecoveryError::Inconsistent("a change across shards has reached only some of them".into()));
         }
         Ok(inodes)
@@ -116,7 +144,13 @@ impl<K: Kv> Assembly<K> {
     }
 
     /// Begins an incarnation in which `node` has all shards, with the slots that they really own.
-    pub fn give_to(&mut self, node: &Node, next_node: NodeId, now: Timestamp) -> Result<(), RecoveryError> {
+    pub fn give_to(
+        &mut self,
+        node: &Node,
+        next_node: NodeId,
+        now: Timestamp,
+        backup: Option<BackupSettings>,
+    ) -> Result<(), RecoveryError> {
         let refused = || RecoveryError::Inconsistent("they make no valid shard map".into());
         let old = read::shard_map(&self.kv.view())?.ok_or_else(refused)?;
         let mut ranges = Vec::new();
@@ -131,6 +165,7 @@ impl<K: Kv> Assembly<K> {
             nodes: vec![Node { draining: false, ..node.clone() }],
             next_node: next_node.max(old.next_node),
             incarnation: old.incarnation.next_at(now.0),
+            backup: backup.map_or(old.backup, Box::new),
             ..old
         };
         self.apply(ROOT_SHARD, skip_sessions(map.incarnation))?;

@@ -12,8 +12,9 @@ use pando_segments::Store;
 use pando_types::NodeId;
 use pando_types::request::{ReadShardMap, RequestMessage};
 use pando_types::shard_map::ShardMap;
+use tokio::time::Instant;
 
-use super::{RecoveryError, RecoveryStep};
+use super::RecoveryError;
 use crate::cluster::owner_mark::OwnerMark;
 use crate::node::peers::ASK_TIMEOUT;
 use crate::server::store::RENEW_INTERVAL;
@@ -23,7 +24,7 @@ const WATCH_TIME: Duration = RENEW_INTERVAL.saturating_add(Duration::from_secs(5
 /// The search for nodes that have joined after the survivor's map ends after so many unused ids.
 const UNUSED_IDS_MAX: u64 = 8;
 
-pub(super) struct OldNodes {
+pub(in crate::server) struct OldNodes {
     nodes: BTreeMap<NodeId, OldNode>,
     /// No node has had this id, or a later one.
     pub next_id: NodeId,
@@ -36,7 +37,7 @@ struct OldNode {
 
 impl OldNodes {
     /// All nodes but `survivor`, by the map and by their marks.
-    pub async fn find(store: &Store, map: &ShardMap, survivor: NodeId) -> Result<OldNodes, RecoveryError> {
+    pub async fn find(store: &Store, map: &ShardMap, survivor: Option<NodeId>) -> Result<OldNodes, RecoveryError> {
         let mut found = OldNodes { nodes: BTreeMap::new(), next_id: map.next_node };
         for id in map.nodes.iter().map(|node| node.id).chain((map.next_node.0..).map(NodeId)) {
             if id.0 >= found.next_id.0 + UNUSED_IDS_MAX {
@@ -51,22 +52,32 @@ impl OldNodes {
             found.nodes.insert(id, OldNode { mark, address });
             found.next_id = found.next_id.max(NodeId(id.0 + 1));
         }
-        found.nodes.remove(&survivor);
+        found.nodes.retain(|id, _| Some(*id) != survivor);
         Ok(found)
+    }
+
+    pub fn have_marks(&self) -> bool {
+        self.nodes.values().any(|node| node.mark.is_some())
     }
 
     pub fn ids(&self) -> Vec<NodeId> {
         self.nodes.keys().copied().collect()
     }
 
-    /// Fails if one of them answers, or works behind a broken network.
-    pub async fn require_stopped(&self, store: &Store, report: impl Fn(RecoveryStep)) -> Result<(), RecoveryError> {
+    /// Fails if one of them answers. Returns the time until which their marks must be watched.
+    pub async fn require_silent(&self, on_watch: impl Fn(Duration)) -> Result<Instant, RecoveryError> {
         let pool = Pool::new();
         let stopped = try_join_all(self.nodes.iter().map(|(id, node)| node.is_surely_stopped(*id, &pool))).await?;
-        if stopped.contains(&false) {
-            report(RecoveryStep::Watching(WATCH_TIME));
-            tokio::time::sleep(WATCH_TIME).await;
+        if !stopped.contains(&false) {
+            return Ok(Instant::now());
         }
+        on_watch(WATCH_TIME);
+        Ok(Instant::now() + WATCH_TIME)
+    }
+
+    /// Fails if one of them works behind a broken network.
+    pub async fn require_idle(&self, store: &Store, until: Instant) -> Result<(), RecoveryError> {
+        tokio::time::sleep_until(until).await;
         self.require_unchanged(store).await
     }
 
@@ -92,6 +103,9 @@ impl OldNodes {
 impl OldNode {
     /// Needs no certificate: a refused handshake also shows that the server runs.
     async fn is_surely_stopped(&self, node: NodeId, pool: &Pool) -> Result<bool, RecoveryError> {
+        if self.mark.as_ref().is_some_and(OwnerMark::is_retired) {
+            return Ok(true);
+        }
         let Some(address) = &self.address else { return Ok(true) };
         match pool.call(address, &RequestMessage::unrouted(ReadShardMap), ASK_TIMEOUT).await {
             Ok(_) | Err(RpcError::Untrusted { .. } | RpcError::Version { .. }) => {
@@ -116,7 +130,7 @@ mod tests {
         let store = Store::open(&StoreConfig { url, s3_endpoint: None, cluster: "c".into() }).await.unwrap();
         let renew = |number| store.put_owner_mark(NodeId(4), OwnerMark::new(number, "a".into(), None).to_text().into());
         renew(1).await.unwrap();
-        let old = OldNodes::find(&store, &ShardMap::single(NodeId(1), "a:1".into()), NodeId(1)).await.unwrap();
+        let old = OldNodes::find(&store, &ShardMap::single(NodeId(1), "a:1".into()), Some(NodeId(1))).await.unwrap();
         assert_eq!((old.ids(), old.next_id), (vec![NodeId(4)], NodeId(5)));
         renew(2).await.unwrap();
         assert!(matches!(old.retire(&store).await, Err(RecoveryError::NodeWorks(NodeId(4)))));

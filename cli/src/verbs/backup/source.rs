@@ -1,0 +1,119 @@
+//! Finds the backup of a verb: by the URL of its store, or by asking its running cluster.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use pando_client::backup_settings::StoreAddress;
+use pando_client::report::FullReport;
+use pando_metaserver::data_dir::{read_token, read_token_file};
+use pando_metaserver::restore::{RestoreError, StoredBackup};
+use tokio::task::JoinSet;
+
+use crate::cluster::location::MetaFlag;
+use crate::cluster::{AdminConnection, ClusterArgs, UsageError};
+use crate::data_directory::DataDirectory;
+use crate::tls::TlsFlag;
+
+/// A new leader gives up no point for 10 s.
+const PIN_INTERVAL: Duration = Duration::from_secs(3);
+
+#[derive(Debug, clap::Args)]
+pub struct SourceArgs {
+    /// URL of the store with the backup; or, of a running cluster, HOST:PORT or a mount point
+    /// [default: the server that runs on --data]
+    #[arg(value_name = "URL|META", env = "PANDO_META")]
+    source: Option<String>,
+    #[command(flatten)]
+    meta: MetaFlag,
+    /// File with the cluster's token [default: the one in --data]
+    #[arg(long, value_name = "FILE", env = "PANDO_TOKEN_FILE")]
+    token_file: Option<PathBuf>,
+    /// Endpoint of the store with the backup, if it is S3-compatible
+    #[arg(long, value_name = "URL", env = "PANDO_RESTORE_S3_ENDPOINT")]
+    s3_endpoint: Option<String>,
+    /// Data directory of a server on this machine [default: ~/.local/share/pando]
+    #[arg(long, value_name = "DIR", env = "PANDO_DATA")]
+    data: Option<PathBuf>,
+    #[command(flatten)]
+    certificates: TlsFlag,
+}
+
+impl SourceArgs {
+    fn url(&self) -> Option<&str> {
+        self.source.as_deref().filter(|source| source.contains("://"))
+    }
+
+    /// The cluster that is named, or else that of the mount which has `path`.
+    fn cluster(&self, path: Option<&Path>) -> ClusterArgs {
+        let named = self.meta.value().or(self.source.as_deref()).filter(|meta| Some(*meta) != self.url());
+        ClusterArgs::new(named.map(Into::into), self.data.clone(), self.certificates.clone()).or_cluster_of(path)
+    }
+
+    pub async fn open(&self, path: Option<&Path>) -> anyhow::Result<StoredBackup> {
+        let mut address = match self.url() {
+            Some(url) => StoreAddress { url: url.into(), s3_endpoint: None },
+            None => address_of(&self.cluster(path).report().await?.1),
+        };
+        address.s3_endpoint = self.s3_endpoint.clone().or(address.s3_endpoint);
+        let found = match &self.token_file {
+            Some(file) => open_with_token_file(&address, file).await,
+            None => {
+                let token = read_token(&DataDirectory::at(self.data.as_deref())?.meta())?;
+                let token = token.context("the backup is encrypted; give the cluster's token with --token-file")?;
+                Ok(StoredBackup::find(&address, &token).await?)
+            }
+        };
+        if self.url().is_some() {
+            return found;
+        }
+        let cluster = self.cluster(path).report().await?.1.cluster.mount.cluster;
+        match found.as_ref().map_err(|error| error.downcast_ref()) {
+            Ok(backup) => ensure!(
+                backup.cluster == cluster,
+                "the token is that of another cluster; give this one's with --token-file"
+            ),
+            Err(Some(RestoreError::NoBackup(_))) => {
+                bail!("the cluster has no restore point; `pando backup create` makes one, or says why it cannot")
+            }
+            Err(_) => {}
+        }
+        found
+    }
+
+    /// Has the backup's cluster keep its points until the result is dropped, if it can be reached.
+    pub async fn pin(&self, backup: &StoredBackup, path: Option<&Path>) -> anyhow::Result<JoinSet<()>> {
+        let cluster = self.cluster(path);
+        let mut task = JoinSet::new();
+        let is_own = |report: &FullReport| report.mount.cluster == backup.cluster && report.root.is_some();
+        if cluster.report().await.is_ok_and(|(_, report)| is_own(&report)) {
+            let meta = AdminConnection::open(&cluster).await?.meta;
+            meta.pin_restore_points().await.map_err(|error| anyhow::anyhow!(error.detail))?;
+            task.spawn(async move {
+                loop {
+                    tokio::time::sleep(PIN_INTERVAL).await;
+                    // If the point expires meanwhile, the files that lose their bytes are named.
+                    let _ = meta.pin_restore_points().await;
+                }
+            });
+        }
+        Ok(task)
+    }
+}
+
+pub async fn open_with_token_file(address: &StoreAddress, file: &Path) -> anyhow::Result<StoredBackup> {
+    if !address.url.contains("://") {
+        bail!(UsageError("the store is not a URL; give s3://BUCKET[/PREFIX] or file:///DIRECTORY".into()));
+    }
+    // The path is not shown: it may be the token itself.
+    let token = read_token_file(file)?
+        .context("the file of --token-file is missing or empty; put the cluster's token into it")?;
+    Ok(StoredBackup::find(address, &token).await?)
+}
+
+fn address_of(report: &FullReport) -> StoreAddress {
+    let mount = report.mount.clone();
+    let object_store =
+        StoreAddress { url: mount.object_store, s3_endpoint: mount.s3_endpoint.or(mount.server_endpoint) };
+    report.shard_map.backup.store.as_deref().cloned().unwrap_or(object_store)
+}
