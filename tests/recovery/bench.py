@@ -3,6 +3,7 @@
 import argparse
 import itertools
 import os
+import re
 import statistics
 import subprocess
 import tempfile
@@ -39,10 +40,17 @@ def restore(stack: ExitStack, options: argparse.Namespace) -> None:
     cluster.destroy()
     begun = time.monotonic()
     command = cluster.program.command(*cluster.backup("restore"), "--data", cluster.data(2))
-    _, status, usage = os.wait4(os.posix_spawnp(command[0], command, os.environ), 0)
-    if status != 0:
+    peak_kib = 0
+    with subprocess.Popen(command) as process:
+        while process.poll() is None:
+            # The figure of `wait4` would include this process, which holds the store.
+            status = Path(f"/proc/{process.pid}/status").read_text()
+            if found := re.search(r"VmHWM:\s*(\d+)", status):
+                peak_kib = int(found[1])
+            time.sleep(0.05)
+    if process.returncode != 0:
         raise SystemExit("the restore has failed")
-    print(f"restore: {time.monotonic() - begun:.1f} s, {usage.ru_maxrss >> 10} MiB")
+    print(f"restore: {time.monotonic() - begun:.1f} s, {peak_kib >> 10} MiB")
 
 
 def creates_a_second(mount: Path) -> float:
@@ -94,7 +102,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="./dev bench backup", description=__doc__)
     parser.add_argument("--only", nargs="+", choices=parts, default=list(parts))
     parser.add_argument("--files", type=int, default=1_000_000, help="default: %(default)s")
-    parser.add_argument("--pairs", type=int, default=100, help="default: %(default)s")
+    parser.add_argument("--pairs", type=int, default=70, help="default: %(default)s")
     options = parser.parse_args()
     for name in options.only:
         with ExitStack() as stack:
