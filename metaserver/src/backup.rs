@@ -13,11 +13,11 @@ mod retention;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pando_engine::read;
+use pando_engine::{Kv, read};
 use pando_types::backup::{PointFigures, RestorePoint};
 use pando_types::backup_settings::{BackupChange, BackupKeep, BackupSettings};
 use pando_types::request::ChainOrder;
-use pando_types::{Errno, FsError, Generation, Incarnation, ShardId, Timestamp};
+use pando_types::{Errno, FsError, Generation, Incarnation, InodeId, ShardId, Timestamp};
 use tokio::time::{Instant, timeout};
 use tracing::{debug, warn};
 
@@ -168,9 +168,16 @@ impl<'a> Coordinator<'a> {
         let waited = match (self.points().last(), &self.catalog) {
             (Some(newest), _) => self.node.cluster.clock.now().distance(newest.time),
             (None, Some(catalog)) if catalog.has_earlier => return true,
-            (None, _) => self.started.elapsed() + round,
+            (None, _) => self.cluster_age().max(self.started.elapsed() + round),
         };
         waited + round / 2 >= self.node.backup.interval
+    }
+
+    /// Leaders may change more often than points are due. The root's access time is that of the
+    /// founding, unless a user has set it.
+    fn cluster_age(&self) -> Duration {
+        let root = read::getattr(&self.root.kv.view(), InodeId::ROOT);
+        root.map_or(Duration::ZERO, |root| self.node.cluster.clock.now().distance(root.atime))
     }
 
     /// Fails if another node leads shard 0, or the cluster was recovered without this one.

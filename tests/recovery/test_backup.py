@@ -315,7 +315,11 @@ def test_points_come_by_themselves_and_a_stalled_backup_is_only_a_problem(cluste
         stalled.program.refusal(str(disk), "backup", "create", stalled.address)
         assert stalled.ask("gc")["held_bytes"] == len(BYTES), "the only point stays"
         assert held.exists()
-        wait_until("a point", lambda: cluster.ask("status")["backup"]["points"], seconds=90)
+        # A new leader does not wait another minute for the first point.
+        time.sleep(40)
+        cluster.kill()
+        cluster.start_node(1)
+        wait_until("a point", lambda: cluster.ask("status")["backup"]["points"], seconds=50)
         wait_until("a problem", lambda: "in no backup" in str(stalled.ask("status")["problems"]))
         assert time.monotonic() - begun > 60
         write_file(stalled, mount / "second")
