@@ -21,7 +21,7 @@ pub(super) struct Catalog {
     given_up: Vec<RestorePoint>,
     /// The oldest point at the last complete sweep.
     swept_for: Option<RestorePoint>,
-    /// For each shard, the index of the image by which it was swept, and whether that was in a stall.
+    /// For each shard, the image index of its last sweep, and whether that was in a stall.
     swept_images: BTreeMap<ShardId, (u64, bool)>,
     /// No point is left that holds its bytes.
     is_stalled: bool,
@@ -124,8 +124,8 @@ impl Catalog {
     }
 }
 
-/// Deletes the backup that the object store had before another store got it, so that nobody restores
-/// an outdated point from there.
+/// Deletes the backup that the object store had before another store got it, so that nobody
+/// restores an outdated point from there.
 pub(super) async fn delete_former(object_store: &BackupStore, just_made: RestorePoint) -> Result<(), FsError> {
     let found = object_store.points().await?;
     // Two URLs may name one store.
