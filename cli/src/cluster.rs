@@ -14,6 +14,7 @@ pub mod project_target;
 pub mod query_target;
 pub mod root_path;
 pub mod store_move;
+pub mod tenant_pools;
 pub mod tenants;
 
 use std::fmt;
@@ -125,7 +126,7 @@ impl ClusterArgs {
         Ok((cluster, ids))
     }
 
-    /// Separates the directory argument of a verb from META, which may come before or after it.
+    /// Separates a directory or another word from META, which may come before or after it.
     pub fn with_directory<'a>(&'a self, word: &'a str) -> (ClusterArgs, &'a str) {
         let (cluster, [word]) =
             self.reordered([word], |first, last| servers(first).is_some() && servers(last).is_none());
@@ -257,7 +258,7 @@ impl AdminConnection {
         }
     }
 
-    /// Waits for `call`. Fails early, with the cause, if the cluster loses its majority.
+    /// Waits for `call`. Fails early, with the cause, if it needs a shard without a majority.
     pub async fn watch<T>(&self, call: impl Future<Output = Result<T, FsError>>) -> anyhow::Result<T> {
         tokio::select! {
             done = call => done.map_err(|e| anyhow!(e.detail)),
@@ -269,13 +270,22 @@ impl AdminConnection {
         let (mut outages, mut pause) = (0, RECHECK_INTERVAL);
         loop {
             sleep(pause).await;
-            (outages, pause) =
-                match self.meta.report().await.map_or_else(|e| Some(e.to_string()), |report| report.outage) {
-                    Some(cause) if outages + 1 == OUTAGES_MAX => return cause,
-                    Some(_) => (outages + 1, RECHECK_INTERVAL),
-                    None => (0, WATCH_INTERVAL),
-                };
+            (outages, pause) = match self.present_outage().await {
+                Some(cause) if outages + 1 == OUTAGES_MAX => return cause,
+                Some(_) => (outages + 1, RECHECK_INTERVAL),
+                None => (0, WATCH_INTERVAL),
+            };
         }
+    }
+
+    async fn present_outage(&self) -> Option<String> {
+        let report = match self.meta.report().await {
+            Ok(report) => report,
+            Err(error) => return Some(error.to_string()),
+        };
+        let shards = &report.shard_map.shards;
+        let is_partial = shards.len() > 1 && shards.iter().any(|shard| shard.leader.is_some());
+        report.outage.filter(|_| !is_partial || self.meta.has_met_outage())
     }
 
     async fn to(address: String, pool: Pool) -> anyhow::Result<AdminConnection> {

@@ -71,6 +71,9 @@ pub struct ServerFlags {
     /// Machine of this node, if several nodes share a machine
     #[arg(long, value_name = "NAME", env = "PANDO_MACHINE")]
     machine: Option<String>,
+    /// Keep this node for the tenants that are given this pool
+    #[arg(long, value_name = "NAME", env = "PANDO_POOL")]
+    pool: Option<String>,
     /// Replicas per shard of a new cluster, once it has enough nodes: 1, 3, 5 or 7 [default: 3]
     #[arg(long, value_name = "COUNT", value_parser = replicas, env = "PANDO_REPLICAS")]
     replicas: Option<u8>,
@@ -205,9 +208,12 @@ impl ServerFlags {
             config.token_file.clone_from(&self.token_file);
         }
         let labels = &mut config.labels;
-        for (given, label) in
-            [(&self.zone, &mut labels.zone), (&self.rack, &mut labels.rack), (&self.machine, &mut labels.node)]
-        {
+        for (given, label) in [
+            (&self.zone, &mut labels.zone),
+            (&self.rack, &mut labels.rack),
+            (&self.machine, &mut labels.node),
+            (&self.pool, &mut labels.pool),
+        ] {
             if let Some(given) = given {
                 label.clone_from(given);
             }

@@ -61,13 +61,15 @@ pub use pando_types::comparison::Comparison;
 pub use pando_types::input;
 pub use pando_types::limits;
 pub use pando_types::pando_attributes;
+pub use pando_types::placement;
 pub use pando_types::project;
 pub use pando_types::request::{NodeChange, NodeStatus, Replica, Status};
 pub use pando_types::shard_map::Shard;
 pub use pando_types::withdrawn::CertificateId;
 pub use pando_types::{Errno, SessionId, project::TenantName, request::SessionReport};
 pub use pando_types::{
-    FeatureLevel, FileKind, FileName, FsError, InodeId, NamedSnapshot, NodeId, Release, Schedule, ShardId, Timestamp,
+    FeatureLevel, FileKind, FileName, FsError, InodeId, NamedSnapshot, NodeId, Release, Schedule, ShardId, SlotId,
+    Timestamp,
 };
 #[doc(hidden)]
 pub use pando_types::{backup, backup_settings};

@@ -53,7 +53,17 @@ pub(crate) fn config_of(address: &StoreAddress, cluster: &str) -> StoreConfig {
 }
 
 pub(crate) fn folder_of(incarnation: Incarnation, shard: ShardId) -> String {
-    format!("{SHARDS}/{:016x}/{shard}", incarnation.0)
+    format!("{}/{shard}", shards_of(incarnation))
+}
+
+/// The folder that has a folder for each shard.
+pub(crate) fn shards_of(incarnation: Incarnation) -> String {
+    format!("{SHARDS}/{:016x}", incarnation.0)
+}
+
+/// The shard with which a path below [`shards_of`] begins.
+pub(crate) fn shard_of(path: &str) -> Option<ShardId> {
+    path.split_once('/')?.0.parse().ok().map(ShardId)
 }
 
 pub(crate) fn path_of(point: RestorePoint) -> String {

@@ -14,7 +14,7 @@ use pando_types::request::Collected;
 use pando_types::{FsError, ShardId};
 use parking_lot::RwLock;
 use tokio::sync::{Mutex, Notify, mpsc};
-use tracing::{info, warn};
+use tracing::warn;
 
 use crate::cluster::store::NodeStore;
 use crate::leader::Leader;
@@ -22,21 +22,18 @@ use crate::node::peers::PeerClient;
 use crate::tasks::{Pace, Tasks};
 
 mod copy;
-mod history;
+pub(crate) mod history;
 mod join;
+pub(crate) mod leaks;
 mod logged;
 pub(crate) mod orphans;
 mod repack;
-pub(crate) mod segments;
+mod segments;
 
 /// How often the state is scanned for missed work.
 const SCAN_INTERVAL: Duration = Duration::from_secs(60);
 /// How often orphans that a client may have open are checked again.
 const OPEN_INTERVAL: Duration = Duration::from_secs(2);
-/// How often the store is listed for leaked segments.
-const LEAK_INTERVAL: Duration = Duration::from_secs(3600);
-/// The first listing waits until sessions from before a restart have reconnected or expired.
-const LEAK_FIRST: Duration = Duration::from_millis(2 * pando_types::limits::SESSION_TTL_MS);
 /// The most effects handled in one batch.
 const EFFECTS_PER_ROUND: usize = 1024;
 /// How long effects accumulate, so that many share one log entry.
@@ -78,7 +75,7 @@ impl Collectors {
         tasks.spawn(collector.clone().run_repacks());
         let mover = collector.clone();
         tasks.spawn(async move { mover.run_logged().await });
-        tasks.spawn(collector.run_leaks());
+        tasks.spawn(async move { collector.run_leaks().await });
     }
 
     pub fn of(&self, shard: ShardId) -> Option<Arc<Collector>> {
@@ -138,24 +135,14 @@ impl Collector {
         if release.await? {
             dead_segments += self.collect_dead(pace).await?;
         }
-        let (leaked_segments, objects) = match self.leader.replica.shard {
-            ShardId(0) => self.collect_leaked(pace).await?,
-            _ => (0, 0),
-        };
-        Ok(Collected { orphans, dead_segments, leaked_segments, objects })
+        let leaks = self.search_store(pace).await?;
+        Ok(Collected { orphans, dead_segments, leaked_segments: leaks.deleted, objects: leaks.listed })
     }
 
     /// Joins small extents, and then rewrites the segments that are sparse.
     async fn repack(&self, pace: Pace) -> Result<(), FsError> {
         let joined = self.join_extents(pace).await;
         self.repacks.lock().await.run(&self.leader, &self.store, pace).await.and(joined)
-    }
-
-    async fn collect_leaked(&self, pace: Pace) -> Result<(u64, u64), FsError> {
-        if self.released().is_none() {
-            return Ok((0, 0));
-        }
-        segments::collect_leaked(&self.peers, &self.leader.replica, &self.store, pace).await
     }
 
     /// Handles effects and scans periodically. Runs until it is dropped or the channel closes.
@@ -185,6 +172,10 @@ impl Collector {
                         batch.push(more);
                     }
                     let batch = std::mem::take(&mut batch);
+                    // A full queue has dropped effects.
+                    if effects.len() + EFFECTS_PER_ROUND >= effects.max_capacity() {
+                        scans.reset_immediately();
+                    }
                     if self.leader.is_active() { self.perform(batch).await } else { Ok(()) }
                 }
             };
@@ -252,7 +243,7 @@ impl Collector {
         let mut last_scan = self.history.lock().await;
         // The last scan is valid only while this replica leads.
         let before = last_scan.clone().filter(|_| self.leader.is_active());
-        *last_scan = Some(history::collect(&self.leader.replica, before, (pace, self.trim_rate)).await?);
+        *last_scan = Some(history::collect(&self.leader.replica, &self.peers, before, (pace, self.trim_rate)).await?);
         Ok(())
     }
 
@@ -286,23 +277,6 @@ impl Collector {
             {
                 warn!(shard = %self.leader.replica.shard, %error, "repacking failed and will be retried");
             }
-        }
-    }
-
-    /// Periodically deletes the leaked segments of all shards, if this replica leads shard 0. Runs
-    /// until it is dropped.
-    async fn run_leaks(self: Arc<Self>) {
-        tokio::time::sleep(LEAK_FIRST).await;
-        loop {
-            if self.leader.replica.shard == ShardId(0) && self.leader.is_active() {
-                let _guard = self.listing.lock().await;
-                match self.collect_leaked(Pace::Background).await {
-                    Ok((0, _)) => {}
-                    Ok((leaked, objects)) => info!(leaked, objects, "deleted segments that nothing refers to"),
-                    Err(error) => warn!(%error, "collection of leaked segments failed and will be retried"),
-                }
-            }
-            tokio::time::sleep(LEAK_INTERVAL).await;
         }
     }
 }

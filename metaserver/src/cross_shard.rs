@@ -14,3 +14,4 @@ pub(crate) mod purge;
 pub(crate) mod removed;
 pub(crate) mod schedules;
 pub(crate) mod snapshots;
+mod unfragment;

@@ -18,6 +18,7 @@ use crate::tasks::Tasks;
 use clients::Clients;
 use delegations::DelegationWaits;
 use file_locks::LockWaits;
+use fragmented::FragmentedDirectories;
 use hot_directories::HotDirectories;
 use intake::LogIntake;
 use leases::Leases;
@@ -30,6 +31,7 @@ mod clients;
 pub(crate) mod copies;
 mod delegations;
 mod file_locks;
+mod fragmented;
 pub(crate) mod held_segments;
 mod hot_directories;
 pub(crate) mod intake;
@@ -54,6 +56,7 @@ pub(crate) struct Leader {
     pub clients: Clients,
     pub open_files: OpenFiles,
     pub hot_directories: HotDirectories,
+    pub fragmented: FragmentedDirectories,
     pub intake: LogIntake,
     pub load: Load,
     /// The shard may have detached directories.
@@ -74,6 +77,7 @@ impl Leader {
             clients: Clients::default(),
             open_files: OpenFiles::default(),
             hot_directories: HotDirectories::default(),
+            fragmented: FragmentedDirectories::default(),
             intake: LogIntake::default(),
             load: Load::default(),
             has_detached: AtomicBool::new(true),

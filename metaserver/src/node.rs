@@ -12,7 +12,7 @@ use pando_raft::Host;
 use pando_types::backup::BackupFigures;
 use pando_types::request::ListReplicas;
 use pando_types::status::Replica as ReplicaStatus;
-use pando_types::{NodeId, ShardId};
+use pando_types::{FeatureLevel, NodeId, ShardId};
 use tokio::sync::watch;
 
 use crate::cluster::Cluster;
@@ -26,11 +26,13 @@ pub(crate) mod attached;
 pub(crate) mod backup_memory;
 pub(crate) mod clock_survey;
 pub(crate) mod disk_space;
+pub(crate) mod health;
 pub(crate) mod long_reads;
 pub(crate) mod peers;
 pub(crate) mod poll_groups;
 pub(crate) mod project_memory;
 pub(crate) mod qos_memory;
+pub(crate) mod reach;
 pub(crate) mod replicas;
 pub(crate) mod routing;
 
@@ -49,9 +51,8 @@ pub(crate) struct LocalNode {
     pub running: RunningReplicas,
     pub projects: project_memory::ProjectMemory,
     pub attached: attached::AttachedDirectories,
-    /// The loads of all shards. Kept current while this node leads a shard.
-    pub loads: watch::Sender<Arc<Loads>>,
-    /// The nodes whose disks are nearly full. Kept current while this node leads a shard.
+    pub health: watch::Sender<Arc<health::ClusterHealth>>,
+    /// The nodes whose disks are nearly full.
     pub nodes_low_on_space: watch::Sender<BTreeSet<NodeId>>,
     /// `None` if the log and the state are not on a disk.
     pub disk_space: Option<DiskSpace>,
@@ -70,6 +71,22 @@ pub(crate) struct LocalNode {
 impl LocalNode {
     pub fn id(&self) -> NodeId {
         self.cluster.node
+    }
+
+    pub fn health(&self) -> Arc<health::ClusterHealth> {
+        self.health.borrow().clone()
+    }
+
+    /// Whether a shard has had no majority for some seconds.
+    pub fn is_down(&self, shard: ShardId) -> bool {
+        self.health.borrow().down.contains(&shard)
+    }
+
+    /// Lets idle groups sleep, once all nodes can. Runs until it is dropped.
+    pub async fn run_heartbeats(self: Arc<Self>) {
+        let mut surveys = self.health.subscribe();
+        while self.cluster.level.present() < FeatureLevel::ELASTICITY && surveys.changed().await.is_ok() {}
+        self.host.run_heartbeats(&*self.peers).await;
     }
 
     pub fn is_low_on_space(&self) -> bool {
@@ -99,7 +116,12 @@ impl LocalNode {
 
     /// Updates each replica's load average. Call it about once per second.
     pub fn sample_loads(&self) {
-        self.running.all().iter().for_each(|leader| leader.load.observe(leader.is_active()));
+        for leader in self.running.all() {
+            if leader.is_active() {
+                leader.load.observe_size(leader.replica.summary().slots.count(), || leader.replica.state_bytes());
+            }
+            leader.load.observe(leader.is_active());
+        }
     }
 
     /// The status of each replica on this node.

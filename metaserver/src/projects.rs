@@ -9,6 +9,7 @@ pub(crate) mod escrow;
 pub(crate) mod lifecycle;
 pub(crate) mod moves;
 pub(crate) mod nesting;
+pub(crate) mod old_slots;
 pub(crate) mod retag;
 pub(crate) mod room;
 pub(crate) mod settings;

@@ -16,7 +16,7 @@ use pando_engine::{Effect, Engine, EngineError, IntentLocks, Kv};
 use pando_raft::{Group, Host, MachineError, Peers, ProposeError, RaftError};
 use pando_types::intent::IntentId;
 use pando_types::limits::EFFECTS_QUEUED_MAX;
-use pando_types::{Command, FeatureLevel, FsError, NodeId, Projects, Reply, ShardId, Snapshots, Timestamp};
+use pando_types::{Command, FeatureLevel, FsError, MapEpoch, NodeId, Projects, Reply, ShardId, Snapshots, Timestamp};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
@@ -202,6 +202,22 @@ impl Replica {
         propose::Log::time(&self.log)
     }
 
+    /// About how much of the disk the records of the shard's slots take.
+    pub fn state_bytes(&self) -> u64 {
+        let summary = self.summary();
+        let runs = summary.slots.runs().iter();
+        runs.map(|(first, last)| self.kv.approximate_bytes(&first.0.to_be_bytes(), &(last.0 + 1).to_be_bytes())).sum()
+    }
+
+    /// Fails unless the shard has so many slots.
+    pub fn require_slot_count(&self, count: Option<u32>) -> Result<(), FsError> {
+        let slots = pando_engine::read::slots(&self.kv.view(), self.shard).map_err(|error| self.read_error(error))?;
+        if count.is_some_and(|count| count != slots.count()) {
+            return Err(FsError::unavailable(format!("shard {} is being split", self.shard)));
+        }
+        Ok(())
+    }
+
     pub fn last_change(&self) -> LastChange {
         *self.last_change.lock()
     }
@@ -239,6 +255,8 @@ pub(crate) struct ShardSummary {
     /// Counts the images that have begun to replace the state. During one there are no slots.
     pub images: u64,
     pub slots: Slots,
+    /// The map under which the shard was frozen for a merge.
+    pub frozen: Option<MapEpoch>,
     pub locks: Arc<IntentLocks>,
     pub snapshots: Arc<Snapshots>,
     pub projects: Arc<Projects>,

@@ -19,7 +19,9 @@ use pando_types::shard_map::{Labels, Node, Shard, ShardMap};
 use pando_types::{FeatureLevel, FsError, MapEpoch, NodeId, ShardId};
 use tokio::time::{Instant, timeout_at};
 
+use crate::node::health::ClusterHealth;
 use crate::node::{LocalNode, clock_survey};
+use crate::placement::{healing, pools};
 
 pub(crate) mod compare;
 pub(crate) mod node_report;
@@ -153,6 +155,12 @@ fn combine(
     problems.extend(problems::problems(&shard_map, &nodes));
     problems.extend(reports.values().flat_map(|report| report.problems.clone()));
     problems.extend(problems::other_stores(reports));
+    problems.extend(pools::problems(&shard_map));
+    if node.cluster.level.present() >= FeatureLevel::ELASTICITY && node.leader(ShardId(0)).is_ok() {
+        let mut health = ClusterHealth::clone(&node.health());
+        health.silent_since.retain(|silent, _| !reports.contains_key(silent));
+        problems.extend(healing::problems(&shard_map, &health, node.cluster.clock.now()));
+    }
     let cluster = ClusterReport {
         reporter: node.id(),
         mount: node.cluster.store.info(),
@@ -171,6 +179,7 @@ fn combine(
         levels: reports.values().map(|report| (report.node, report.levels)).collect(),
         store_moves: reports.values().map(|report| (report.node, report.store_moves)).collect(),
         incompatible,
+        shard_sizes: node.health().sizes.clone(),
         client_releases: reports.values().flat_map(|report| report.client_releases.clone()).collect(),
         backup: (node.cluster.level.present() >= FeatureLevel::BACKUPS).then(|| BackupFigures {
             held_bytes: reports.values().map(|report| report.backup.held_bytes).sum(),
@@ -199,5 +208,6 @@ fn map_of_groups(node: &LocalNode) -> Option<ShardMap> {
         store: None,
         incarnation: Default::default(),
         backup: Default::default(),
+        placement: Default::default(),
     })
 }

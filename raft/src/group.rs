@@ -11,6 +11,7 @@
 mod compact;
 mod fence;
 mod members;
+pub(crate) mod sleep;
 mod start;
 
 use std::collections::BTreeMap;
@@ -38,6 +39,7 @@ use crate::log::LogDb;
 use crate::options::RaftOptions;
 use crate::raft_types::{EntryPayload, Metrics, MetricsWatch, Payload, Types};
 use crate::suspension::Suspensions;
+use crate::transport::image_limits::LogHolds;
 use crate::transport::image_transfer::{ImageMessage, Receiver};
 use crate::transport::{AddressedMessage, Answer, Consensus, MESSAGE_VERSION, Message};
 
@@ -55,9 +57,8 @@ struct GroupState {
     state: Arc<SharedMachine>,
     log: Arc<LogDb>,
     images: Receiver,
-    /// The replica does not vote until this time: before its restart it may have granted a leader
-    /// lease.
-    silent_until: Instant,
+    holds: Arc<LogHolds>,
+    sleep: sleep::Sleep,
     /// Leader lease reads are off for this term: leadership is being handed over.
     transfer_term: AtomicU64,
     /// Each proposal in progress holds a clone.
@@ -117,6 +118,7 @@ impl Group {
             if payload.len() > PAYLOAD_BYTES_MAX {
                 return Err(ProposeError::TooLarge { bytes: payload.len(), limit: PAYLOAD_BYTES_MAX });
             }
+            self.wake().await?;
             let wait = self.0.options.propose_timeout;
             // Unconstrained: the runtime's fairness must not let a later proposal overtake this
             // one.
@@ -177,6 +179,11 @@ impl Group {
         let is_alone = metrics.membership_config.voter_ids().count() < 2;
         let heard = metrics.last_quorum_acked.as_deref().map(|at| at.elapsed());
         metrics.state.is_leader() && !is_alone && heard.is_some_and(|ago| ago > self.0.options.lease())
+    }
+
+    /// Whether this replica leads, and has lately heard from a majority.
+    pub fn leads_majority(&self) -> bool {
+        self.is_leader() && (self.is_asleep() || !self.has_lost_majority())
     }
 
     fn lost_majority(&self) -> ProposeError {
@@ -276,6 +283,7 @@ impl Group {
 
     async fn answer(&self, message: Message) -> Answer {
         let raft = &self.0.raft;
+        let _voting = if let Message::Vote(_) = message { Some(self.0.sleep.voting.lock().await) } else { None };
         match message {
             Message::Append(rpc) => raft.append_entries(rpc).await.map_or_else(refused, Answer::Append),
             Message::Vote(rpc) if self.is_silent() && !rpc.leadership_transfer => self.silent(),
@@ -288,11 +296,11 @@ impl Group {
     }
 
     fn is_silent(&self) -> bool {
-        Instant::now() < self.0.silent_until
+        Instant::now() < self.0.sleep.promised_until()
     }
 
     fn silent(&self) -> Answer {
-        Answer::Refused("it has just restarted, and does not vote until its leader's lease has ended".to_owned())
+        Answer::Refused("it does not vote until its leader's lease has ended".to_owned())
     }
 
     /// Stops the replica: ends its tasks, flushes and drops the machine. Further calls are refused.

@@ -3,6 +3,7 @@
 //! Directory: `entries/` (the log database), `images/` (images that are being received).
 //! Not here: which groups a node should have. Invariant: one fsync serves all groups.
 
+mod heartbeats;
 pub(crate) mod recovery;
 
 use std::collections::BTreeMap;
@@ -21,6 +22,7 @@ use crate::log::{LogDb, LogDisk};
 use crate::machine::Machine;
 use crate::mark::Mark;
 use crate::options::RaftOptions;
+use crate::transport::image_limits::ImageRate;
 use crate::transport::{PeerAnswer, PeerError, Peers};
 
 /// The groups of this node.
@@ -28,6 +30,7 @@ pub struct Host {
     options: RaftOptions,
     images: PathBuf,
     log: Arc<LogDb>,
+    image_rate: Arc<ImageRate>,
     groups: Mutex<BTreeMap<ShardId, Group>>,
 }
 
@@ -43,7 +46,13 @@ impl Host {
         options.validate()?;
         make_dir(&dir.join("images"))?;
         let log = LogDb::open(&dir.join("entries"), &options)?;
-        Ok(Host { options, images: dir.join("images"), log: Arc::new(log), groups: Mutex::default() })
+        Ok(Host {
+            options,
+            images: dir.join("images"),
+            log: Arc::new(log),
+            image_rate: Arc::default(),
+            groups: Mutex::default(),
+        })
     }
 
     /// Whether [`Host::open`] would find a log in `dir`.
@@ -57,7 +66,18 @@ impl Host {
         options.validate()?;
         make_dir(images)?;
         let log = LogDb::on(images, disk);
-        Ok(Host { options, images: images.to_owned(), log: Arc::new(log), groups: Mutex::default() })
+        Ok(Host {
+            options,
+            images: images.to_owned(),
+            log: Arc::new(log),
+            image_rate: Arc::default(),
+            groups: Mutex::default(),
+        })
+    }
+
+    /// Limits the bytes a second of all images that this node sends. 0 means no limit.
+    pub fn set_image_rate(&self, bytes_per_second: u64) {
+        self.image_rate.bytes_per_second.store(bytes_per_second, std::sync::atomic::Ordering::Relaxed);
     }
 
     /// The error that has stopped the log, if any. The log must then be opened again.
@@ -87,7 +107,8 @@ impl Host {
             Some(identity) if identity.is_erased => return Err(RaftError::NoSuchGroup(group)),
             identity => RaftId::new(node, identity.map_or(0, |identity| identity.incarnation)),
         };
-        let started = GroupParts { group, id, options, log, images, machine, peers }.start().await?;
+        let image_rate = self.image_rate.clone();
+        let started = GroupParts { group, id, options, log, images, image_rate, machine, peers }.start().await?;
         let before = self.lock().insert(group, started.clone());
         match before {
             None => Ok(started),
@@ -182,6 +203,9 @@ impl Host {
 
     /// Handles a message of another node. The result is the result of that node's [`Peers::call`].
     pub async fn receive(&self, group: ShardId, message: &[u8]) -> PeerAnswer {
+        if group == heartbeats::ALL_GROUPS {
+            return self.receive_heartbeat(message).await;
+        }
         let unreachable = |e: RaftError| PeerError::Unreachable(e.to_string());
         let group = self.group(group).ok_or_else(|| unreachable(RaftError::NoSuchGroup(group)))?;
         group.receive(message).await.map_err(unreachable)

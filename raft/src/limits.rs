@@ -31,6 +31,12 @@ pub(crate) const RECENT_BYTES_MAX: usize = 256 << 10;
 pub(crate) const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout of one message of an image transfer.
 pub(crate) const IMAGE_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
+/// A transfer goes on where it was if its receiver answers again within this time.
+pub(crate) const IMAGE_RESUME_TIME: Duration = Duration::from_secs(60);
+/// The pause before a message of an image is repeated.
+pub(crate) const IMAGE_RETRY: Duration = Duration::from_millis(200);
+/// The most flushes whose entries stay in the log for an image: by default 16 GiB.
+pub(crate) const HELD_FLUSHES_MAX: u32 = 64;
 /// How often a sender asks whether its image has been installed.
 pub(crate) const IMAGE_POLL: Duration = Duration::from_millis(50);
 /// The longest wait for a flush of the machine before the log is purged.

@@ -22,12 +22,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::applier::Applier;
 use crate::image::{self, ImageData};
-use crate::limits::{APPEND_TIMEOUT, IMAGE_MESSAGE_TIMEOUT};
+use crate::limits::{APPEND_TIMEOUT, IMAGE_MESSAGE_TIMEOUT, IMAGE_RESUME_TIME, IMAGE_RETRY};
 use crate::raft_types::{Types, Vote};
 use crate::tasks::Alive;
+use crate::transport::image_limits::{ImageRate, LogHolds};
 use crate::transport::image_transfer::{ImageAnswer, ImageMessage};
 
 mod commit_notices;
+pub(crate) mod image_limits;
 pub(crate) mod image_transfer;
 
 /// The messages have openraft's layout, so an upgrade of openraft may need a new version.
@@ -108,6 +110,8 @@ pub(crate) struct Senders {
     pub peers: Arc<dyn Peers>,
     pub group: ShardId,
     pub id: RaftId,
+    pub image_rate: Arc<ImageRate>,
+    pub holds: Arc<LogHolds>,
     pub _alive: Alive,
 }
 
@@ -152,10 +156,23 @@ impl Sender {
         }
     }
 
-    async fn image_call(&self, message: ImageMessage) -> RpcResult<ImageAnswer> {
-        match self.call(Message::Image(message), RPCTypes::InstallSnapshot, IMAGE_MESSAGE_TIMEOUT).await? {
-            Answer::Image(answer) => Ok(answer),
-            _ => Err(wrong_type()),
+    /// Sends one message of an image that ends before the entry `next_index`, until it is answered.
+    async fn image_call(&self, message: ImageMessage, next_index: u64) -> RpcResult<ImageAnswer> {
+        if let ImageMessage::Chunk { bytes, .. } = &message {
+            self.senders.image_rate.wait(bytes.len()).await;
+        }
+        let has_begun = !matches!(message, ImageMessage::Begin { .. });
+        let deadline = tokio::time::Instant::now() + IMAGE_RESUME_TIME;
+        loop {
+            match self.call(Message::Image(message.clone()), RPCTypes::InstallSnapshot, IMAGE_MESSAGE_TIMEOUT).await {
+                Ok(Answer::Image(answer)) => {
+                    self.senders.holds.renew(self.to, next_index);
+                    return Ok(answer);
+                }
+                Ok(_) => return Err(wrong_type()),
+                Err(_) if has_begun && tokio::time::Instant::now() < deadline => tokio::time::sleep(IMAGE_RETRY).await,
+                Err(error) => return Err(error),
+            }
         }
     }
 }
@@ -210,7 +227,8 @@ impl RaftNetworkV2<Types> for Sender {
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
-        let sent = image_transfer::send(vote, snapshot, |message| self.image_call(message));
+        let next_index = snapshot.meta.last_log_id.map_or(0, |last| last.index + 1);
+        let sent = image_transfer::send(vote, snapshot, |message| self.image_call(message, next_index));
         let result = tokio::select! {
             biased;
             closed = cancel => return Err(closed.into()),

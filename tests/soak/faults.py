@@ -184,6 +184,22 @@ def split(context: FaultContext) -> None:
     context.sometimes_interrupt()
 
 
+def merge(context: FaultContext) -> None:
+    cluster = context.cluster
+    while len(cluster.shards()) < 3:
+        split(context)
+        cluster.wait_healthy()
+    pair = context.random.sample([shard.id for shard in cluster.shards()[1:]], 2)
+    context.log(f"merge shards {pair[0]} and {pair[1]}")
+
+    def is_merged() -> bool:
+        return all(shard.id not in pair for shard in cluster.shards())
+
+    retry("a merge", lambda: is_merged() or cluster.ask(f"shard merge {pair[0]} {pair[1]}"))
+    context.sometimes_interrupt()
+    retry("the merged shard", lambda: expect(is_merged(), pair))
+
+
 def move(context: FaultContext) -> None:
     def attempt() -> None:
         shard = context.random.choice(context.cluster.shards())
@@ -265,6 +281,7 @@ FAULTS: dict[str, Callable[[FaultContext], None]] = {
     "clock": move_clock,
     "fill": fill,
     "move": move,
+    "merge": merge,
     "lose-log": lose_log,
     "flip-bit": flip_bit,
     "replace": replace,

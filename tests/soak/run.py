@@ -33,8 +33,8 @@ REST_SECONDS_MAX = 4
 # one leader has lasted for 30 s, and the faults come more often than that.
 FEATURE_STEP_SECONDS_MAX = 45
 ALONE_SECONDS = 3
-# Shards never merge, so the splits are spread over the run.
-SPLITS_MAX = 7
+# The number of shards rises by this much over the run.
+SHARDS_ADDED = 6
 # The cluster rebalances leaders five seconds after a transfer at the earliest.
 BATCH_SECONDS = 1
 
@@ -110,8 +110,11 @@ class Run:
                     break
                 time.sleep(random.uniform(0, REST_SECONDS_MAX))
                 hold_seconds = random.uniform(HOLD_SECONDS_MIN, HOLD_SECONDS_MAX)
-                splits_due = SPLITS_MAX * min(1, self._elapsed() / self._seconds)
-                if kind != "split" or self._faults[kind] < splits_due:
+                shards_due = 2 + SHARDS_ADDED * self._elapsed() / self._seconds
+                count = len(retry("the shards", cluster.shards))
+                if kind == "merge" and count < shards_due:
+                    self._inject("split", hold_seconds, load)
+                if kind != "split" or count < shards_due:
                     self._inject(kind, hold_seconds, load)
         load.stop()
         self._features.load_model()

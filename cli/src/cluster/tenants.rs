@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, bail, ensure};
 use pando_client::project::{ProjectChange, ProjectReport, QosPolicy, Quota};
-use pando_client::{AttrChange, Create, Errno, FileKind, FileName, InodeId, Meta, NewNode, TenantName};
+use pando_client::{AttrChange, Create, Errno, FileKind, FileName, InodeId, Meta, NewNode, SlotId, TenantName};
 
-use super::AdminConnection;
 use super::owner::DirectoryOwner;
+use super::{AdminConnection, tenant_pools};
 use crate::output::human::count;
 use crate::output::{self, escape, reported_files};
 
@@ -42,6 +42,7 @@ pub async fn create(
     connection: &AdminConnection,
     name: &TenantName,
     root: &Path,
+    pool: Option<&str>,
     settings: impl Fn(Quota, QosPolicy) -> anyhow::Result<(Quota, QosPolicy)>,
 ) -> anyhow::Result<()> {
     let (meta, names) = (&connection.meta, names_of(root)?);
@@ -51,9 +52,13 @@ pub async fn create(
     let is_taken = projects.iter().any(|report| report.project.tenant.as_ref() == Some(name));
     ensure!(!is_taken, "the tenant {name} exists already; change it with `pando tenant set {name}`");
 
+    let private_slot = match pool {
+        Some(pool) => Some(connection.watch(meta.take_private_slot(pool.into())).await?),
+        None => None,
+    };
     let mut made = Vec::new();
     let adopt = async {
-        let directory = make_directories(meta, &names, &mut made).await?;
+        let directory = make_directories(meta, &names, private_slot, &mut made).await?;
         let old = projects.into_iter().find(|report| report.id.directory() == directory);
         let old = old.map(|report| report.project).unwrap_or_default();
         if let Some(other) = &old.tenant {
@@ -151,6 +156,9 @@ pub async fn delete(connection: &AdminConnection, name: &TenantName, keeps_root:
             "the tenant {name} has snapshots; delete them first, or keep them with --keep-root"
         );
     }
+    if tenant_pools::of(&tenant_pools::placement(connection).await?, id).is_some() {
+        tenant_pools::set(connection, name, None).await?;
+    }
     change(connection, root, (project.quota, project.qos), Default::default()).await?;
     connection.watch(meta.change_project(root, ProjectChange::Tenant(None))).await?;
     if keeps_root {
@@ -180,15 +188,18 @@ fn names_of(root: &Path) -> anyhow::Result<Vec<FileName>> {
 async fn make_directories(
     meta: &Meta,
     names: &[FileName],
+    last_slot: Option<SlotId>,
     made: &mut Vec<(InodeId, FileName)>,
 ) -> anyhow::Result<InodeId> {
     let (uid, gid) = (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw());
     let mut parent = meta.root();
-    for name in names {
+    for (index, name) in names.iter().enumerate() {
         let mut found = meta.lookup(parent, name).await;
         if found.as_ref().is_err_and(|error| error.errno == Errno::ENOENT) {
-            let node = NewNode::Directory { slot: parent.slot() };
-            found = meta.create(Create { parent, name: name.clone(), node, mode: ROOT_MODE, umask: 0, uid, gid }).await;
+            let slot = last_slot.filter(|_| index + 1 == names.len());
+            let node = NewNode::Directory { slot: slot.unwrap_or(parent.slot()) };
+            let create = Create { parent, name: name.clone(), node, mode: ROOT_MODE, umask: 0, uid, gid };
+            found = if slot.is_some() { meta.create_near(create).await } else { meta.create(create).await };
             made.extend(found.is_ok().then(|| (parent, name.clone())));
         }
         let attr = found.map_err(|error| anyhow!("cannot make the directory `{name}`: {error}"))?;

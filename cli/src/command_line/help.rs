@@ -31,7 +31,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ("Access", &["tls", "tenant", "root_squash", "all_squash", "no_socket", "options"]),
     ("Network", &["listen", "advertise", "allow_remote", "s3"]),
     ("Object store", &["object_store", "s3_endpoint"]),
-    ("Cluster", &["join", "token_file", "zone", "rack", "machine", "replicas", "confirm_reads"]),
+    ("Cluster", &["join", "token_file", "zone", "rack", "machine", "pool", "replicas", "confirm_reads"]),
 ];
 
 const EXAMPLES: [(&str, &[&str]); 7] = [

@@ -23,6 +23,7 @@ pub fn as_values(status: &FullReport) -> Vec<Value> {
             "zone": labels.map(|l| &l.zone),
             "rack": labels.map(|l| &l.rack),
             "machine": labels.map(|l| &l.node),
+            "pool": labels.map(|l| &l.pool),
             "version": status.versions.get(&node.id),
             "level_max": status.levels.get(&node.id).map(|levels| levels.max.0),
             "certificate_valid_until": status.certificate_ends.get(&node.id),
@@ -46,13 +47,17 @@ pub fn as_table(status: &FullReport) -> output::Text {
         };
         let labels =
             [&mapped.labels.zone, &mapped.labels.rack, &mapped.labels.node].map(|l| if l.is_empty() { "-" } else { l });
+        let place = match mapped.labels.pool.as_str() {
+            "" => labels.join("/"),
+            pool => format!("{} (pool {pool})", labels.join("/")),
+        };
         rows.push([
             node.id.to_string(),
             mapped.address.clone(),
             state.to_owned(),
             node.replicas.as_ref().map_or_else(|| "?".to_owned(), |r| r.len().to_string()),
             leads(status, node.id).to_string(),
-            labels.join("/"),
+            place,
             status.versions.get(&node.id).map_or_else(|| "?".to_owned(), String::clone),
         ]);
     }

@@ -1,7 +1,9 @@
-//! `pando cluster upgrade|move-store|recover`: changes that concern all nodes of a cluster at once.
+//! `pando cluster`: verbs that concern all nodes of a cluster at once.
 
+mod advise;
 #[cfg(feature = "server")]
 mod recover;
+mod settings;
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -13,7 +15,7 @@ use crate::cluster::{AdminConnection, ClusterArgs};
 use crate::output::human::count;
 use crate::output::{self, size, time};
 
-/// Finish an upgrade, change the object store, or recover from a minority
+/// Size and configure a cluster, finish an upgrade, or recover it
 #[derive(Debug, clap::Args)]
 pub struct ClusterVerbArgs {
     #[command(subcommand)]
@@ -22,6 +24,12 @@ pub struct ClusterVerbArgs {
 
 #[derive(Debug, clap::Subcommand)]
 enum Verb {
+    /// Say how many nodes the load and the data need, and which to drain
+    Advise(ClusterArgs),
+    /// Change when the cluster heals, splits and merges; without flags, show these settings
+    Set(settings::PlacementFlags),
+    /// Announce that nodes will be down on purpose, so that they keep their replicas
+    Maintenance(settings::MaintenanceArgs),
     /// Raise the feature level after all nodes are upgraded; older servers cannot run afterwards
     Upgrade(ClusterArgs),
     /// Use another object store, after checking that it has all of the cluster's objects
@@ -55,6 +63,9 @@ struct MoveStore {
 
 pub async fn run(args: &ClusterVerbArgs, as_json: bool) -> anyhow::Result<ExitCode> {
     match &args.verb {
+        Verb::Advise(cluster) => advise::run(cluster, as_json).await,
+        Verb::Set(flags) => settings::set(flags, as_json).await,
+        Verb::Maintenance(args) => settings::announce_maintenance(args, as_json).await,
         Verb::Upgrade(cluster) => upgrade(cluster, as_json).await,
         Verb::MoveStore(args) => move_store(args, as_json).await,
         #[cfg(feature = "server")]

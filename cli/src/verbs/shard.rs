@@ -1,17 +1,17 @@
-//! `pando shard list|split|fragment|move|transfer`: the Raft groups of a cluster.
+//! `pando shard list|split|merge|fragment|move|transfer`: the Raft groups of a cluster.
 
 use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::{Context, anyhow};
-use pando_client::report::ClusterReport;
+use pando_client::report::{ClusterReport, FullReport};
 use pando_client::{NodeId, Replica, ShardId};
 use serde_json::{Value, json};
 
 use crate::cluster::{AdminConnection, ClusterArgs, must_be_available, root_path};
 use crate::output;
 
-/// List and split shards, move their replicas, and change their leaders
+/// List, split and merge shards, move their replicas, and change their leaders
 #[derive(Debug, clap::Args)]
 pub struct ShardArgs {
     #[command(subcommand)]
@@ -24,6 +24,8 @@ enum Verb {
     List(ClusterArgs),
     /// Move about half of a shard to a new shard on the same nodes
     Split(Split),
+    /// Replace two shards by a new one, on the nodes of the first
+    Merge(Merge),
     /// Spread a directory's entries over the shards, before many clients write into it
     Fragment(Fragment),
     /// Move a replica of a shard from one node to another
@@ -37,6 +39,18 @@ struct Split {
     /// The shard's id
     #[arg(value_name = "SHARD")]
     shard: String,
+    #[command(flatten)]
+    cluster: ClusterArgs,
+}
+
+#[derive(Debug, clap::Args)]
+struct Merge {
+    /// The shard that stays on its nodes
+    #[arg(value_name = "SHARD")]
+    shard: String,
+    /// The shard that moves there
+    #[arg(value_name = "OTHER")]
+    other: String,
     #[command(flatten)]
     cluster: ClusterArgs,
 }
@@ -81,6 +95,7 @@ pub async fn run(args: &ShardArgs, as_json: bool) -> anyhow::Result<ExitCode> {
     match &args.verb {
         Verb::List(cluster) => list(cluster, as_json).await,
         Verb::Split(args) => split(args, as_json).await,
+        Verb::Merge(args) => merge(args, as_json).await,
         Verb::Fragment(args) => fragment(args, as_json).await,
         Verb::Move(args) => move_replica(args, as_json).await,
         Verb::Transfer(transfer) => transfer_leader(transfer, as_json).await,
@@ -103,7 +118,7 @@ fn replicas(status: &ClusterReport, shard: ShardId) -> Vec<(NodeId, &Replica)> {
     replicas.collect()
 }
 
-fn values(status: &ClusterReport) -> Vec<Value> {
+fn values(status: &FullReport) -> Vec<Value> {
     let value = |shard: &pando_client::Shard| {
         let replicas: Vec<_> = replicas(status, shard.id)
             .into_iter()
@@ -116,6 +131,9 @@ fn values(status: &ClusterReport) -> Vec<Value> {
             "ops_per_second": load(status, shard),
             "members": members,
             "replicas": replicas,
+            "state_bytes": status.shard_sizes.get(&shard.id),
+            "pool": status.shard_map.placement.pool_of(shard.id),
+            "merging": status.shard_map.placement.is_merging(shard.id),
         })
     };
     status.shard_map.shards.iter().map(value).collect()
@@ -126,11 +144,23 @@ fn load(status: &ClusterReport, shard: &pando_client::Shard) -> Option<u32> {
     replicas(status, shard.id).into_iter().find(|(node, _)| shard.leader == Some(*node))?.1.load
 }
 
-fn table(status: &ClusterReport) -> output::Text {
-    let mut rows = vec![["shard", "leader", "ops/s", "replica on node", "term", "applied"].map(str::to_owned)];
+/// Where a shard belongs, or what becomes of it.
+fn note(status: &ClusterReport, shard: ShardId) -> String {
+    let placement = &status.shard_map.placement;
+    match placement.pool_of(shard) {
+        _ if placement.is_merging(shard) => "merging".into(),
+        "" => "-".into(),
+        pool => format!("pool {pool}"),
+    }
+}
+
+fn table(status: &FullReport) -> output::Text {
+    let mut rows =
+        vec![["shard", "leader", "ops/s", "replica on node", "term", "applied", "size", "note"].map(str::to_owned)];
     for shard in &status.shard_map.shards {
         let leader = shard.leader.map_or_else(|| "-".to_owned(), |id| id.to_string());
         let load = load(status, shard).map_or_else(|| "-".to_owned(), |load| load.to_string());
+        let size = status.shard_sizes.get(&shard.id).copied().map_or_else(|| "-".to_owned(), output::size::show);
         let present = replicas(status, shard.id);
         for node in &shard.replicas {
             let replica = present.iter().find(|(id, _)| id == node).map(|(_, replica)| replica);
@@ -138,7 +168,16 @@ fn table(status: &ClusterReport) -> output::Text {
                 Some(replica) => [replica.term, replica.applied].map(|n| n.to_string()),
                 None => ["down", "-"].map(str::to_owned),
             };
-            rows.push([shard.id.to_string(), leader.clone(), load.clone(), node.to_string(), term, applied]);
+            rows.push([
+                shard.id.to_string(),
+                leader.clone(),
+                load.clone(),
+                node.to_string(),
+                term,
+                applied,
+                size.clone(),
+                note(status, shard.id),
+            ]);
         }
     }
     output::columns(&rows)
@@ -152,6 +191,17 @@ async fn split(args: &Split, as_json: bool) -> anyhow::Result<ExitCode> {
     let new = split?.shards.last().map_or(0, |shard| shard.id.0);
     let json = json!({ "shard": shard, "new": new });
     output::print(as_json, &json, &format!("shard {shard} is being split; the new shard is {new}"))?;
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn merge(args: &Merge, as_json: bool) -> anyhow::Result<ExitCode> {
+    let (cluster, [shard, other]) = args.cluster.with_ids([&args.shard, &args.other])?;
+    let connection = AdminConnection::open(&cluster).await?;
+    let merged = connection.watch(connection.meta.merge_shards([ShardId(shard), ShardId(other)])).await;
+    connection.close().await?;
+    merged?;
+    let text = format!("shards {shard} and {other} are being merged into a new shard");
+    output::print(as_json, &json!({ "shards": [shard, other] }), &text)?;
     Ok(ExitCode::SUCCESS)
 }
 

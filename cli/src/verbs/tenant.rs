@@ -3,13 +3,13 @@
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use pando_client::TenantName;
 use pando_client::project::{Limit, ProjectReport};
 use serde_json::{Value, json};
 
 use crate::cluster::owner::DirectoryOwner;
-use crate::cluster::{AdminConnection, ClusterArgs, root_path, tenants};
+use crate::cluster::{AdminConnection, ClusterArgs, root_path, tenant_pools, tenants};
 use crate::output::{self, Text, escape, size};
 use crate::project_flags::{QosFlags, QuotaFlags};
 
@@ -42,7 +42,7 @@ enum Verb {
     /// Show the root, usage, quota and limits of a tenant
     #[command(alias = "get")]
     Show(OneTenant),
-    /// Change the quota, limits or weight of a tenant
+    /// Change the quota, limits, weight or pool of a tenant
     Set {
         #[command(flatten)]
         one: OneTenant,
@@ -75,6 +75,15 @@ struct Settings {
     quota: QuotaFlags,
     #[command(flatten)]
     qos: QosFlags,
+    /// Give the tenant shards of its own, on the servers with this --pool; `none` ends that
+    #[arg(long = "pool", value_name = "NAME", env = "PANDO_TENANT_POOL")]
+    own_pool: Option<String>,
+}
+
+impl Settings {
+    fn pool(&self) -> Option<&str> {
+        self.own_pool.as_deref().filter(|pool| *pool != "none")
+    }
 }
 
 pub async fn run(args: &TenantArgs, as_json: bool) -> anyhow::Result<ExitCode> {
@@ -99,9 +108,13 @@ async fn perform(connection: &AdminConnection, verb: &Verb) -> anyhow::Result<(V
                 None => Path::new("/").join(name.as_str()),
             };
             let apply = |quota, qos| Ok((settings.quota.apply(quota)?, settings.qos.apply(qos)?));
-            tenants::create(connection, name, &root, apply).await?;
+            tenants::create(connection, name, &root, settings.pool(), apply).await?;
             if let Some(owner) = owner {
                 tenants::set_owner(connection, name, *owner).await?;
+            }
+            if settings.pool().is_some() {
+                let moved = tenant_pools::set(connection, name, settings.pool()).await;
+                moved.with_context(|| format!("the tenant {name} is created, but without its pool"))?;
             }
             tenants::warn_of_crossing_links(connection, name, &root).await?;
             let (json, mut text) = show(connection, name).await?;
@@ -113,10 +126,13 @@ async fn perform(connection: &AdminConnection, verb: &Verb) -> anyhow::Result<(V
         Verb::List(_) => list(connection).await,
         Verb::Show(one) => show(connection, &one.name).await,
         Verb::Set { one, settings } => {
-            let has_flag = !settings.quota.is_empty() || !settings.qos.is_empty();
+            let has_flag = !settings.quota.is_empty() || !settings.qos.is_empty() || settings.own_pool.is_some();
             ensure!(has_flag, "nothing to set; give a flag like --bytes 10T or --ops 5000");
             let ProjectReport { id, project, .. } = tenants::find(connection, &one.name).await?;
             let new = (settings.quota.apply(project.quota)?, settings.qos.apply(project.qos)?);
+            if settings.own_pool.is_some() {
+                tenant_pools::set(connection, &one.name, settings.pool()).await?;
+            }
             tenants::change(connection, id.directory(), (project.quota, project.qos), new).await?;
             show(connection, &one.name).await
         }
@@ -131,11 +147,12 @@ async fn perform(connection: &AdminConnection, verb: &Verb) -> anyhow::Result<(V
 async fn list(connection: &AdminConnection) -> anyhow::Result<(Value, Text)> {
     let mut rows = vec![["name", "state", "bytes", "inodes", "root"].map(str::to_owned)];
     let mut values = Vec::new();
+    let placement = tenant_pools::placement(connection).await?;
     for report in tenants::list(connection).await? {
         let root = connection.watch(connection.meta.path_of(report.id.directory())).await?;
         let [bytes, inodes] = usage(&report);
         rows.push([name(&report), state(&report).into(), bytes, inodes, escape::name(&root)]);
-        values.push(as_value(&report, &root));
+        values.push(as_value(&report, &root, tenant_pools::of(&placement, report.id)));
     }
     Ok((values.into(), output::columns(&rows)))
 }
@@ -144,6 +161,8 @@ async fn show(connection: &AdminConnection, tenant: &TenantName) -> anyhow::Resu
     let report = tenants::find(connection, tenant).await?;
     let root = connection.watch(connection.meta.path_of(report.id.directory())).await?;
     let (qos, [bytes, inodes]) = (report.project.qos, usage(&report));
+    let placement = tenant_pools::placement(connection).await?;
+    let pool = tenant_pools::of(&placement, report.id);
     let rows = [
         ("name", Some(name(&report))),
         ("root", Some(escape::name(&root))),
@@ -155,9 +174,10 @@ async fn show(connection: &AdminConnection, tenant: &TenantName) -> anyhow::Resu
         ("read", qos.read_bytes.map(|bytes| format!("{}/s at most", size::show(bytes)))),
         ("write", qos.write_bytes.map(|bytes| format!("{}/s at most", size::show(bytes)))),
         ("weight", qos.weight.map(|weight| weight.to_string())),
+        ("pool", pool.map(str::to_owned)),
     ];
     let known: Vec<_> = rows.into_iter().filter_map(|(label, value)| Some((label, value?))).collect();
-    Ok((as_value(&report, &root), output::table(&known)))
+    Ok((as_value(&report, &root, pool), output::table(&known)))
 }
 
 fn name(report: &ProjectReport) -> String {
@@ -181,7 +201,7 @@ fn usage(ProjectReport { project, used, .. }: &ProjectReport) -> [String; 2] {
     ]
 }
 
-fn as_value(report: &ProjectReport, root: &Path) -> Value {
+fn as_value(report: &ProjectReport, root: &Path, pool: Option<&str>) -> Value {
     let ProjectReport { project, used, .. } = report;
     let amount = |used: u64, limit: Limit| json!({ "used": used, "hard": limit.hard, "soft": limit.soft });
     let value = json!({
@@ -195,6 +215,7 @@ fn as_value(report: &ProjectReport, root: &Path) -> Value {
         "write": project.qos.write_bytes,
         "weight": project.qos.weight,
         "reserve": project.qos.reserve,
+        "pool": pool,
     });
     output::with_name(value, "root", root)
 }

@@ -137,7 +137,7 @@ impl MockServer {
                 Response::ShardMap(self.map.lock().unwrap().clone().unwrap())
             }
             Request::File(FileRequest::OpenSession(_)) => Response::Session(SessionId(1)),
-            Request::Read(InodeRead { query: Query::Lookup(Lookup { name }), .. }) => {
+            Request::Read(InodeRead { query: Query::Lookup(Lookup { name, .. }), .. }) => {
                 Response::Located(Located::Inode(InodeRef::Here(self.named(&name)?)))
             }
             Request::Read(InodeRead { inode, query: Query::GetAttr(GetAttr), .. }) => {

@@ -6,8 +6,10 @@
 
 use std::sync::Arc;
 
-use crate::keys::{detached, level, projects, snapshots};
-use pando_types::{Envelope, FeatureLevel, Generation, LogEntry, Projects, Reply, ShardId, Snapshots, Timestamp};
+use crate::keys::{detached, frozen, level, projects, snapshots};
+use pando_types::{
+    Envelope, FeatureLevel, Generation, LogEntry, MapEpoch, Projects, Reply, ShardId, Snapshots, Timestamp,
+};
 
 use crate::effect::Effect;
 use crate::error::EngineError;
@@ -29,6 +31,7 @@ pub struct Engine<K: Kv> {
     snapshots: Arc<Snapshots>,
     projects: Arc<Projects>,
     detached_count: u64,
+    frozen: Option<MapEpoch>,
     applied: Option<Vec<u8>>,
     /// The number of batches since the engine was opened.
     batches: u64,
@@ -74,6 +77,7 @@ impl<K: Kv> Engine<K> {
         let projects = view.get(&projects::key(shard))?.map(|value| projects::decode(&value)).transpose()?;
         let projects = Arc::new(projects.unwrap_or_default());
         let detached_count = detached::count(&view, &slots)?;
+        let frozen = view.get(&frozen::key(shard))?.map(|value| frozen::decode(&value)).transpose()?;
         drop(view);
         let snapshots = Arc::new(snapshots.unwrap_or_default());
         Ok(Engine {
@@ -86,6 +90,7 @@ impl<K: Kv> Engine<K> {
             snapshots,
             projects,
             detached_count,
+            frozen,
             applied,
             batches: 0,
             halted: false,
@@ -109,6 +114,11 @@ impl<K: Kv> Engine<K> {
     /// The slots that the shard owns.
     pub fn slots(&self) -> &Slots {
         &self.slots
+    }
+
+    /// The map under which the shard was frozen for a merge, if it is frozen.
+    pub fn frozen(&self) -> Option<MapEpoch> {
+        self.frozen
     }
 
     /// The locks that cross-shard changes hold in this shard.
@@ -201,6 +211,7 @@ impl<K: Kv> Engine<K> {
         self.snapshots = finished.snapshots;
         self.projects = finished.projects;
         self.detached_count = finished.detached_count;
+        self.frozen = finished.frozen;
         self.applied = Some(mark.to_vec());
         Ok(Applied { replies, effects: finished.effects })
     }
@@ -221,15 +232,24 @@ impl<K: Kv> Engine<K> {
         let mut txn =
             txn.with_snapshots(self.snapshots.clone()).with_projects(self.projects.clone()).with_level(self.level);
         txn.detached_count = self.detached_count;
+        txn.frozen = self.frozen;
         let mut replies = Vec::with_capacity(entries.len());
         for entry in entries {
-            txn.raise_level(entry.level);
-            if txn.begin_entry(entry.time, entry.generation) {
-                ops::root(&mut txn)?;
+            // A frozen shard ignores the stamps, so no command of that entry may change it.
+            let was_frozen = txn.frozen.is_some();
+            if !was_frozen {
+                txn.raise_level(entry.level);
+                if txn.begin_entry(entry.time, entry.generation) {
+                    ops::root(&mut txn)?;
+                }
             }
             let mut answers = Vec::with_capacity(entry.commands.len());
             for envelope in &entry.commands {
-                answers.push(ops::apply(&mut txn, envelope)?);
+                if was_frozen || txn.frozen.is_some() {
+                    answers.push(ops::freeze::apply_frozen(&mut txn, envelope));
+                } else {
+                    answers.push(ops::apply(&mut txn, envelope)?);
+                }
             }
             replies.push(answers);
         }
@@ -292,6 +312,8 @@ mod intent_test;
 mod level_test;
 #[cfg(test)]
 mod logged_test;
+#[cfg(test)]
+mod merge_test;
 #[cfg(test)]
 mod names_test;
 #[cfg(test)]

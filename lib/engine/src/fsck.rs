@@ -162,7 +162,7 @@ impl<'v, V: View> Check<'v, V> {
             KeyKind::History => self.history(key, value)?,
             KeyKind::HistoryIndex => self.history_index(key)?,
             KeyKind::Inode => self.inode(InodeId(id), value)?,
-            KeyKind::Dentry => self.dentry(key, value)?,
+            KeyKind::Dentry => self.dentry(key, value).and_then(|()| self.slot_link(SlotId(slot), value))?,
             KeyKind::Extent => self.extent(key, value)?,
             KeyKind::Xattr => self.xattr(key, value)?,
             KeyKind::Backlink => self.backlink(key)?,
@@ -190,6 +190,9 @@ impl<'v, V: View> Check<'v, V> {
             KeyKind::Note => self.note(InodeId(id), value)?,
             KeyKind::Logged => self.logged(key, value)?,
             KeyKind::AccessKey => drop((keys::access_key::parse(rest)?, keys::access_key::decode(value)?)),
+            KeyKind::SlotLink => drop(keys::slot_link::parse(key)?),
+            KeyKind::Frozen => drop(keys::frozen::decode(value)?),
+            KeyKind::EndedSession => self.ended_session(rest, value)?,
             KeyKind::Removed => {}
             KeyKind::Level => drop(keys::level::decode(value)?),
             KeyKind::Divergence => drop(keys::divergence::decode(value)?),

@@ -22,9 +22,11 @@ pub mod delegation;
 pub mod dentry;
 pub mod detached;
 pub mod divergence;
+pub mod ended_session;
 pub mod extent;
 pub mod file_lock;
 pub mod foreign;
+pub mod frozen;
 pub mod history;
 pub mod inode;
 pub mod intent;
@@ -44,6 +46,7 @@ pub mod segment;
 pub mod session;
 pub mod shard;
 pub mod shard_map;
+pub mod slot_link;
 pub mod slots;
 pub mod snapshot_name;
 pub mod snapshot_owner;
@@ -68,6 +71,8 @@ pub enum KeyKind {
     Usage = 0x11,
     /// Inodes and bytes of a slot that only snapshots hold.
     SnapshotUsage = 0x12,
+    /// Another slot to which the directories of a slot lead.
+    SlotLink = 0x13,
     /// An old version of a record.
     History = 0x1e,
     /// Index of old versions by generation.
@@ -144,16 +149,21 @@ pub enum KeyKind {
     Account = 0x5c,
     /// An S3 key; only in shard 0.
     AccessKey = 0x5d,
+    /// The shard waits for a merge.
+    Frozen = 0x5e,
+    /// A session that has ended lately.
+    EndedSession = 0x5f,
 }
 
 impl KeyKind {
     /// Every kind, in key order.
-    pub const ALL: [KeyKind; 41] = {
+    pub const ALL: [KeyKind; 44] = {
         use KeyKind::*;
         [
             Counter,
             Usage,
             SnapshotUsage,
+            SlotLink,
             History,
             HistoryIndex,
             Inode,
@@ -192,6 +202,8 @@ impl KeyKind {
             Projects,
             Account,
             AccessKey,
+            Frozen,
+            EndedSession,
         ]
     };
 
@@ -239,6 +251,9 @@ impl KeyKind {
             KeyKind::Note => Format::Note,
             KeyKind::Logged => Format::LoggedSegment,
             KeyKind::AccessKey => Format::AccessKey,
+            KeyKind::SlotLink => Format::SlotLink,
+            KeyKind::Frozen => Format::Frozen,
+            KeyKind::EndedSession => Format::EndedSession,
         }
     }
 
@@ -339,9 +354,9 @@ mod tests {
         assert_eq!(
             bytes,
             [
-                0x10, 0x11, 0x12, 0x1e, 0x1f, 0x20, 0x21, 0x22, 0x23, 0x24, 0x25, 0x26, 0x27, 0x28, 0x29, 0x2a, 0x2b,
-                0x2c, 0x2d, 0x2e, 0x2f, 0x40, 0x41, 0x42, 0x43, 0x47, 0x48, 0x49, 0x4a, 0x4b, 0x4c, 0x4d, 0x4e, 0x4f,
-                0x50, 0x58, 0x59, 0x5a, 0x5b, 0x5c, 0x5d
+                0x10, 0x11, 0x12, 0x13, 0x1e, 0x1f, 0x20, 0x21, 0x22, 0x23, 0x24, 0x25, 0x26, 0x27, 0x28, 0x29, 0x2a,
+                0x2b, 0x2c, 0x2d, 0x2e, 0x2f, 0x40, 0x41, 0x42, 0x43, 0x47, 0x48, 0x49, 0x4a, 0x4b, 0x4c, 0x4d, 0x4e,
+                0x4f, 0x50, 0x58, 0x59, 0x5a, 0x5b, 0x5c, 0x5d, 0x5e, 0x5f
             ],
             "byte values are never reused"
         );

@@ -13,6 +13,7 @@ pub mod fsck;
 pub mod intent_locks;
 pub mod keys;
 pub mod kv;
+pub mod merge;
 pub mod read;
 
 mod ops;

@@ -27,6 +27,7 @@ mod divergence;
 mod extents;
 mod file_lock;
 mod fragment;
+pub(crate) mod freeze;
 mod intent;
 mod link;
 mod logged;
@@ -46,9 +47,11 @@ mod segments;
 mod session;
 mod setattr;
 mod shard_map;
+mod slot_links;
 mod snapshots;
 mod split;
 mod staged;
+mod unfragment;
 mod unlink;
 mod xattr;
 
@@ -100,6 +103,7 @@ pub(crate) fn root<V: View>(txn: &mut Txn<'_, V>) -> Result<(), EngineError> {
         return Ok(());
     }
     txn.set_slots(Slots::all());
+    txn.begin_slot(InodeId::ROOT.slot());
     let head = Head {
         mode: ROOT_MODE,
         nlink: 2,
@@ -153,14 +157,12 @@ fn execute<V: View>(txn: &mut Txn<'_, V>, op: OpId, command: &Command) -> Result
     }
 }
 
+#[rustfmt::skip]
 fn dispatch<V: View>(txn: &mut Txn<'_, V>, op: OpId, command: &Command) -> Result<Reply, EngineError> {
     reply_of(match command {
-        Command::OpenSession => session::open(txn, TenantId::DEFAULT, 0),
-        Command::OpenTenantSession { tenant, place } => session::open(txn, *tenant, *place),
-        Command::ReopenSession { place } => session::reopen(txn, *place),
-        Command::CloseSession { session } => session::close(txn, *session),
-        Command::Declare { session, declaration } => session::declare(txn, *session, *declaration),
-        Command::SkipSessions { count } => Ok(session::skip(txn, *count)),
+        Command::OpenSession | Command::OpenTenantSession { .. } | Command::ReopenSession { .. }
+        | Command::JoinSession { .. } | Command::CloseSession { .. } | Command::Declare { .. }
+        | Command::SkipSessions { .. } | Command::SweepSessions { .. } => change_sessions(txn, command),
         Command::Create(create) | Command::CreateNear(create) => create::create(txn, create),
         Command::CreateDelegated(create) => create::create_as(txn, create, create::Identity::Delegated(op.session)),
         Command::Unlink { parent, name, unheld } => unlink::unlink(txn, op.session, *parent, name, *unheld),
@@ -178,12 +180,13 @@ fn dispatch<V: View>(txn: &mut Txn<'_, V>, op: OpId, command: &Command) -> Resul
         Command::Reclaim { inodes } => reclaim::reclaim(txn, inodes),
         Command::ForgetSegments { segments } => segments::forget(txn, segments),
         Command::SetShardMap(map) => shard_map::set(txn, map),
-        Command::JoinSession { session } => session::join(txn, *session),
         Command::Prepare { intent, wants } => intent::prepare(txn, *intent, wants),
         Command::Finish { intent, steps } => intent::finish(txn, *intent, steps),
         Command::Abort { intent } => intent::abort(txn, *intent),
         Command::Forget { intents } => intent::forget(txn, intents),
-        Command::PrepareDigest => Ok(Reply::Done),
+        Command::PrepareDigest | Command::Thaw { .. } => Ok(Reply::Done),
+        Command::Freeze { epoch, slot_count } => freeze::freeze(txn, *epoch, *slot_count),
+        Command::LinkSlots { slot, links } => slot_links::add(txn, *slot, links),
         Command::SetDivergence(comparison) => Ok(divergence::set(txn, comparison.as_deref())),
         Command::RewindTime(time) => Ok(rewind_time(txn, *time)),
         Command::Split { shard, slots, mark } => split::split(txn, *shard, slots, mark),
@@ -191,6 +194,7 @@ fn dispatch<V: View>(txn: &mut Txn<'_, V>, op: OpId, command: &Command) -> Resul
         Command::Deliver(delivery) => delegation::deliver(txn, op.session, delivery),
         Command::Revoke { directory, holder } => delegation::revoke(txn, *directory, *holder),
         Command::Fragment { directory, slots } => fragment::fragment(txn, *directory, slots),
+        Command::Unfragment { directory, names } => unfragment::unfragment(txn, *directory, names),
         Command::TakeNames { upto, parts } => fragment::take(txn, upto, parts),
         Command::ReleaseNames { directory, upto, hold } => fragment::release(txn, *directory, upto, *hold as usize),
         Command::CloneRange(range) => clone::clone_range(txn, range, None),
@@ -222,6 +226,20 @@ fn dispatch<V: View>(txn: &mut Txn<'_, V>, op: OpId, command: &Command) -> Resul
         Command::Annotate { inodes, notes } => note::annotate(txn, inodes, notes),
         Command::Decide(_) | Command::NearQuota(_) => unreachable!("`execute` takes the commands that wrap another"),
     })
+}
+
+fn change_sessions<V: View>(txn: &mut Txn<'_, V>, command: &Command) -> Result<Reply, OpError> {
+    match command {
+        Command::OpenSession => session::open(txn, TenantId::DEFAULT, 0),
+        Command::OpenTenantSession { tenant, place } => session::open(txn, *tenant, *place),
+        Command::ReopenSession { place } => session::reopen(txn, *place),
+        Command::CloseSession { session } => session::close(txn, *session),
+        Command::Declare { session, declaration } => session::declare(txn, *session, *declaration),
+        Command::SkipSessions { count } => Ok(session::skip(txn, *count)),
+        Command::JoinSession { session } => session::join(txn, *session),
+        Command::SweepSessions { sessions, folders } => session::sweep(txn, sessions, *folders),
+        _ => unreachable!("`dispatch` passes only these"),
+    }
 }
 
 fn rewind_time<V: View>(txn: &mut Txn<'_, V>, time: pando_types::Timestamp) -> Reply {

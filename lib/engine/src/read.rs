@@ -19,15 +19,17 @@ mod projects;
 mod scan;
 mod segment_users;
 mod segments;
+mod slot_links;
 mod small_extents;
 mod snapshot_view;
 mod xattr;
 
+pub(crate) use admin::collect;
 pub use admin::{
     access_key, access_keys, all_holdings, dead_records, dead_records_of, dead_segments, decided, detached,
-    free_orphans, generation, holdings, live_segments, named_snapshots, removed_shards, schedules, segments_in_use,
-    session_times, sessions, shard_map, shards, slots, snapshot_owners, snapshot_usage, snapshots, staged, totals,
-    upper_half_slots, usage,
+    ended_sessions, free_orphans, generation, holdings, live_segments, named_snapshots, removed_shards, schedules,
+    segments_in_use, session_times, sessions, shard_map, shards, slot_usages, slots, snapshot_owners, snapshot_usage,
+    snapshots, staged, totals, usage,
 };
 pub use ancestors::ancestry;
 pub use changes::changed_directories;
@@ -35,10 +37,10 @@ pub use content::{content, readlink};
 pub use copies::copies;
 pub use directory::{dentry, lookup, names_upto, parent, readdir};
 pub use file_lock::file_locks;
-pub use history::unneeded_history;
+pub use history::{KnownPlaces, UnneededHistory, past_places, unneeded_history};
 pub use inode::{
     covering_directory, covering_leases, delegation, fragment_map, getattr, getattr_and_map, is_delegated_to,
-    is_leasable, is_unfragmented_directory, refuse_delegated,
+    is_fragment, is_leasable, is_unfragmented_directory, refuse_delegated,
 };
 pub use links::{LinkedFile, linked_files, named_files};
 pub use logged::{has_extent, logged_object, logged_segments};
@@ -50,6 +52,7 @@ pub use segments::{
     LiveExtent, SparseSegments, extents_in, extents_in_slot, foreign_object, is_segment_live, segments_in_snapshots,
     sparse_segments,
 };
+pub use slot_links::{needed_links, slot_links, unlinked_slots};
 pub use small_extents::{RUN_EXTENTS_MIN, SmallRuns, small_runs, small_runs_of};
 pub use snapshot_view::SnapshotView;
 pub use xattr::{getxattr, listxattr};

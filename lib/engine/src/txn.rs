@@ -10,8 +10,9 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use pando_types::project::{Amount, Balance, QuotaLeft};
+use pando_types::reach::SlotLink;
 use pando_types::{
-    FeatureLevel, Generation, InodeId, ProjectId, Projects, SessionId, ShardId, SlotId, Snapshots, Timestamp,
+    FeatureLevel, Generation, InodeId, MapEpoch, ProjectId, Projects, SessionId, ShardId, SlotId, Snapshots, Timestamp,
 };
 
 use crate::effect::Effect;
@@ -22,7 +23,7 @@ use crate::keys::inode::{self, Head, Inode};
 use crate::keys::shard::{self, ShardState};
 use crate::keys::slots::{self, Slots};
 use crate::keys::usage::{self, SlotUsage};
-use crate::keys::{counter, level, note};
+use crate::keys::{counter, level, note, slot_link};
 use crate::kv::{Batch, View};
 
 mod accounts;
@@ -67,6 +68,8 @@ pub(crate) struct Txn<'v, V: View> {
     pub keeps_orphans: bool,
     /// At least the number of the shard's detached directories. It only saves walks up the tree.
     pub detached_count: u64,
+    /// The map under which the shard was frozen for a merge.
+    pub frozen: Option<MapEpoch>,
     sessions: sessions::Cache,
     effects: Vec<Effect>,
 }
@@ -92,6 +95,7 @@ pub(crate) struct FinishedBatch {
     pub snapshots: Arc<Snapshots>,
     pub projects: Arc<Projects>,
     pub detached_count: u64,
+    pub frozen: Option<MapEpoch>,
     pub effects: Vec<Effect>,
 }
 
@@ -128,6 +132,7 @@ impl<'v, V: View> Txn<'v, V> {
             client: SessionId::LEADER,
             keeps_orphans: false,
             detached_count: 0,
+            frozen: None,
             sessions: sessions::Cache::default(),
             effects: Vec::new(),
         }
@@ -290,8 +295,8 @@ impl<'v, V: View> Txn<'v, V> {
         let head = &mut self.inode_mut(id)?.head;
         head.allocated = (head.allocated + more).checked_sub(less).ok_or_else(wrong)?;
         let project = head.project;
-        self.book(project, Amount::bytes(more).into())?;
-        self.book(project, -Balance::from(Amount::bytes(less)))?;
+        self.book(project, id, Amount::bytes(more).into())?;
+        self.book(project, id, -Balance::from(Amount::bytes(less)))?;
         self.state.bytes = (self.state.bytes + more).checked_sub(less).ok_or_else(wrong)?;
         let usage = self.usage(id.slot())?;
         usage.bytes = (usage.bytes + more).checked_sub(less).ok_or_else(wrong)?;
@@ -300,7 +305,7 @@ impl<'v, V: View> Txn<'v, V> {
 
     /// Adds a new inode, which occupies nothing yet.
     pub fn insert(&mut self, id: InodeId, inode: Inode) -> Result<(), EngineError> {
-        self.book(inode.head.project, inode.head.charge().into())?;
+        self.book(inode.head.project, id, inode.head.charge().into())?;
         self.state.inodes += 1;
         self.usage(id.slot())?.inodes += 1;
         self.inodes.insert(id, CachedInode { inode: Some(inode), dirty: true });
@@ -311,7 +316,7 @@ impl<'v, V: View> Txn<'v, V> {
     pub fn remove(&mut self, id: InodeId) -> Result<(), EngineError> {
         let head = self.inode_mut(id)?.head;
         self.allocate(id, 0, head.allocated)?;
-        self.book(head.project, -Balance::from(Amount::inodes(head.charge().inodes)))?;
+        self.book(head.project, id, -Balance::from(Amount::inodes(head.charge().inodes)))?;
         self.count_removed_inode(id)?;
         if self.level >= FeatureLevel::NOTES && self.get(&note::key(id))?.is_some() {
             self.delete(note::key(id));
@@ -372,6 +377,20 @@ impl<'v, V: View> Txn<'v, V> {
         }
     }
 
+    /// Records that a slot without inodes lacks no link.
+    pub fn begin_slot(&mut self, slot: SlotId) {
+        if self.level >= FeatureLevel::REACH {
+            self.put(slot_link::complete_key(slot), slot_link::encode());
+        }
+    }
+
+    /// Records where a directory leads, if that is another slot.
+    pub fn link_slots(&mut self, directory: InodeId, link: SlotLink) {
+        if directory.slot() != link.slot && self.level >= FeatureLevel::REACH {
+            self.put(slot_link::key(directory.slot(), link), slot_link::encode());
+        }
+    }
+
     /// The next inode id of a slot, or `None` when the slot has given out all.
     pub fn next_inode(&mut self, slot: SlotId) -> Result<Option<InodeId>, EngineError> {
         self.next_inodes(slot, 1)
@@ -381,6 +400,10 @@ impl<'v, V: View> Txn<'v, V> {
     pub fn next_inodes(&mut self, slot: SlotId, count: u32) -> Result<Option<InodeId>, EngineError> {
         if !self.counters.contains_key(&slot) {
             let stored = self.view.get(&counter::key(slot))?;
+            // The root has no id from the counter, so its slot may have entries already.
+            if stored.is_none() && slot != InodeId::ROOT.slot() {
+                self.begin_slot(slot);
+            }
             let next = stored.map_or(Ok(counter::first(slot)), |value| counter::decode(&value))?;
             self.counters.insert(slot, Counter { next, dirty: false });
         }
@@ -423,8 +446,8 @@ impl<'v, V: View> Txn<'v, V> {
                 None => batch.delete(key),
             }
         }
-        let Txn { level, slots, locks, snapshots, projects, detached_count, effects, .. } = self;
-        Ok(FinishedBatch { batch, state, level, slots, locks, snapshots, projects, detached_count, effects })
+        let Txn { level, slots, locks, snapshots, projects, detached_count, frozen, effects, .. } = self;
+        Ok(FinishedBatch { batch, state, level, slots, locks, snapshots, projects, detached_count, frozen, effects })
     }
 }
 

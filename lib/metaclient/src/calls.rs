@@ -12,6 +12,7 @@ use pando_types::request::{
     Answer, ApplyChange, Ask, CloseSession, InodeRead, JoinSession, OpenSession, Request, RequestMessage, Response,
 };
 use pando_types::{Command, Envelope, Errno, ErrorKind, FsError, OpId, Reply, SessionId, ShardId, SlotId};
+use tokio::time::timeout_at;
 
 use crate::change_record::{ChangeOutcome, ChangeRecord};
 use crate::connection::{ClusterConnection, ROOT_SLOT};
@@ -19,7 +20,7 @@ use crate::copies::changes::OwnChange;
 use crate::previous_session::SessionFile;
 use crate::recall_loop::{self, declare, keep_alive};
 use crate::reply::FromReply;
-use crate::retry::CallFailure;
+use crate::retry::{CallFailure, across_merges};
 use crate::session::{ClientSession, PendingOp};
 use crate::snapshot_inodes::changes_snapshot;
 
@@ -190,20 +191,14 @@ impl Calls {
         if let Some(session) = self.connection.sessions.live().filter(|session| session.has_joined(shard)) {
             return Ok(session);
         }
-        let session = (Box::pin(self.open_and_join(shard, slot, deadline)) as BoxFuture<'_, _>).await?;
+        let session = (Box::pin(across_merges(|| self.open_and_join(slot, deadline))) as BoxFuture<'_, _>).await?;
         self.use_slot(slot, deadline).await?;
         Ok(session)
     }
 
-    async fn open_and_join(
-        &self,
-        shard: ShardId,
-        slot: SlotId,
-        deadline: Instant,
-    ) -> Result<Arc<ClientSession>, FsError> {
-        let opening = tokio::time::timeout_at(deadline.into(), self.connection.sessions.opening.lock()).await;
-        let _opening =
-            opening.map_err(|_| FsError::unavailable("timed out waiting for a session with the metadata server"))?;
+    async fn open_and_join(&self, slot: SlotId, deadline: Instant) -> Result<Arc<ClientSession>, FsError> {
+        let timed_out = |_| FsError::unavailable("timed out waiting for a session with the metadata server");
+        let opening = timeout_at(deadline.into(), self.connection.sessions.opening.lock()).await.map_err(timed_out)?;
         if self.connection.sessions.is_forbidden() {
             return Err(FsError::unavailable("this client is closed"));
         }
@@ -211,7 +206,10 @@ impl Calls {
             Some(session) => session,
             None => self.open_session(deadline).await?,
         };
-        if !session.has_joined(shard) {
+        drop(opening);
+        let shard = self.connection.router.shard(slot);
+        let _joining = timeout_at(deadline.into(), session.joining(shard).lock_owned()).await.map_err(timed_out)?;
+        if !session.has_joined(shard) && !session.has_ended() {
             self.connection.call(slot, JoinSession { shard, session: session.id }, deadline).await?;
             declare::mark_joined(&self.connection, &session, shard);
             recall_loop::start(&self.connection, &session, shard);
@@ -247,7 +245,9 @@ impl Calls {
     pub(crate) fn join_in_background(&self, slot: SlotId) {
         let ClusterConnection { router, leases, sessions, .. } = &*self.connection;
         let shard = router.shard(slot);
-        let must_join = leases.are_enabled() && sessions.live().is_none_or(|session| !session.has_joined(shard));
+        let is_due =
+            |session: Arc<ClientSession>| !session.has_joined(shard) && session.joining(shard).try_lock().is_ok();
+        let must_join = leases.are_enabled() && sessions.live().is_none_or(is_due);
         if must_join && sessions.opening.try_lock().is_ok() {
             let calls = self.clone();
             tokio::spawn(async move {
@@ -271,11 +271,13 @@ impl Calls {
     /// Ends the live session, if there is one.
     pub(crate) async fn close_session(&self) {
         let begun = Instant::now();
-        // A shard that is being joined must be told too.
-        let opening = tokio::time::timeout(CLOSE_TIME_MAX / 2, self.connection.sessions.opening.lock()).await;
+        let halfway = (begun + CLOSE_TIME_MAX / 2).into();
+        let opening = timeout_at(halfway, self.connection.sessions.opening.lock()).await;
         let Some(session) = self.connection.sessions.live() else { return };
         session.end();
         drop(opening);
+        // A shard that is being joined must be told too.
+        let _ = timeout_at(halfway, session.wait_for_joins()).await;
         self.close_at_shards(session.id, begun + CLOSE_TIME_MAX, |shard| session.has_joined(shard)).await;
     }
 

@@ -167,7 +167,7 @@ impl ClusterConnection {
         // deadline.
         let probe = ReadTotals { shard: self.router.shard(slot) };
         match self.call(slot, probe, deadline.min(self.deadline())).await {
-            Err(error) if error.kind == ErrorKind::Unavailable => return Err(error),
+            Err(error) if error.kind == ErrorKind::Unavailable && !error.is_shard_merged() => return Err(error),
             // Ignore the result: the long call reports damage and refusals itself.
             Ok(_) | Err(_) => {}
         }

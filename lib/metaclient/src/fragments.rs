@@ -35,10 +35,14 @@ impl FragmentMaps {
         maps.get(&directory).filter(|map| map.moved == Cut::End).cloned()
     }
 
-    /// Caches a map, unless a newer one is cached.
+    /// Caches a map, unless a newer one is cached. One without fragments ends the cached map.
     pub(crate) fn update(&self, directory: InodeId, map: Fragments) {
         let mut maps = self.0.write();
-        if maps.get(&directory).is_some_and(|known| known.moved >= map.moved) {
+        if map.parts.is_empty() {
+            maps.remove(&directory);
+            return;
+        }
+        if maps.get(&directory).is_some_and(|known| known.parts == map.parts && known.moved >= map.moved) {
             return;
         }
         if maps.len() >= MAPS_MAX {
@@ -47,16 +51,28 @@ impl FragmentMaps {
         maps.insert(directory, map);
     }
 
+    pub(crate) fn remove(&self, directory: InodeId) {
+        if self.has(directory) {
+            self.0.write().remove(&directory);
+        }
+    }
+
     /// Removes the maps of the matching directories.
     pub(crate) fn remove_matching(&self, matches: impl Fn(InodeId) -> bool) {
         let mut maps = self.0.write();
         maps.retain(|directory, _| !matches(*directory));
     }
 
-    /// Replaces a command's parent directories by their fragments. Returns the slot to send it to.
-    pub(crate) fn route(&self, command: &mut Command) -> SlotId {
-        command.route_to_fragments(|directory, name| self.home(directory, name));
-        command.facts().home.first().map_or(SlotId(0), |inode| inode.slot())
+    /// Replaces a command's parent directories by their fragments. Returns the slot to send it to,
+    /// and those directories, each with its fragment.
+    pub(crate) fn route(&self, command: &mut Command) -> (SlotId, Vec<(InodeId, InodeId)>) {
+        let mut used = Vec::new();
+        command.route_to_fragments(|directory, name| {
+            let home = self.home(directory, name);
+            used.extend((home != directory).then_some((directory, home)));
+            home
+        });
+        (command.facts().home.first().map_or(SlotId(0), |inode| inode.slot()), used)
     }
 }
 

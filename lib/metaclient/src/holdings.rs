@@ -67,6 +67,10 @@ impl OwnHoldings {
         });
     }
 
+    pub(crate) fn forget(&mut self, shard: ShardId) {
+        self.shards.remove(&shard);
+    }
+
     /// Records a request. Returns whether it must wait for a declaration.
     pub(crate) fn note_request(&mut self, shard: ShardId, slot: SlotId, wants_leases: bool) -> bool {
         self.used.insert(slot, Instant::now());

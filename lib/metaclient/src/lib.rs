@@ -19,6 +19,7 @@ mod link_rounds;
 pub mod meta;
 #[doc(hidden)]
 pub mod mount_state;
+mod outages;
 mod previous_session;
 mod project_presence;
 mod recall_handler;

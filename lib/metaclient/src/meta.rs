@@ -19,6 +19,7 @@ mod fragments;
 mod keys;
 mod leases;
 mod paths;
+mod placement;
 mod projects;
 mod remove;
 mod scan;
@@ -34,8 +35,8 @@ use pando_rpc::Pool;
 use pando_types::caller::User;
 use pando_types::command::{CloneRange, Commit, Create, Rename, XattrMode};
 use pando_types::request::{
-    Answer, Content, DirectoryEntry, DirectoryPage, GetAttr, GetXattr, InodeQuery, InodeRead, InodeRef, ListXattr,
-    Partial, ReadContent, ReadDir, ReadLink, ReadParent,
+    Answer, Content, DirectoryEntry, DirectoryPage, GetXattr, InodeQuery, InodeRead, InodeRef, ListXattr, ReadContent,
+    ReadDir, ReadLink, ReadParent,
 };
 use pando_types::{
     Attr, Command, Errno, FileName, FsError, InodeId, SegmentId, ShardId, XattrName, command::AttrChange,
@@ -116,10 +117,7 @@ impl Meta {
 
     /// The attributes of an inode. ENOENT.
     pub async fn getattr(&self, inode: InodeId) -> Result<Attr, FsError> {
-        match self.query(inode, GetAttr).await? {
-            Partial { own, fragments: Some(map) } => self.sum_fragment_attrs(inode, map, own).await,
-            Partial { own, fragments: None } => Ok(own),
-        }
+        self.gather_attr(inode).await
     }
 
     /// A page of a regular file's content map, from `offset` (bytes) on.

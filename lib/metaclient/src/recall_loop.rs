@@ -83,6 +83,9 @@ impl RecallLoop {
                 if self.session.has_ended() {
                     return self.drop_leases(&connection);
                 }
+                if connection.router.is_retired(self.shard) {
+                    return self.retire(&connection);
+                }
                 if self.stop_if_away(&connection) {
                     return;
                 }
@@ -114,6 +117,14 @@ impl RecallLoop {
                 }
             }
         })
+    }
+
+    /// Leaves a shard that a merge has replaced.
+    fn retire(&mut self, connection: &Arc<ClusterConnection>) {
+        self.follow_map(connection);
+        connection.leases.unconfirm(self.shard);
+        connection.leases.holdings.lock().forget(self.shard);
+        self.session.forget(self.shard);
     }
 
     /// The lock makes sure that a client that comes back either keeps this loop or starts another.
@@ -162,7 +173,7 @@ impl RecallLoop {
         }
     }
 
-    /// After a split, drops the leases that it has voided, and looks for the new shard.
+    /// After a split or a merge, drops the leases that it has voided, and looks for the new shard.
     fn follow_map(&mut self, connection: &Arc<ClusterConnection>) {
         let epoch = connection.router.epoch();
         if std::mem::replace(&mut self.epoch, epoch) == epoch {

@@ -14,9 +14,9 @@ use std::time::{Duration, Instant};
 use futures::future::BoxFuture;
 use pando_metrics::{CLIENT, Wait, note_op_id, request_kind};
 use pando_rpc::RpcError;
-use pando_types::request::{RequestMessage, Response, ResponseMessage};
+use pando_types::request::{FileRequest, Request, RequestMessage, Response, ResponseMessage};
 use pando_types::withdrawn::Withdrawn;
-use pando_types::{ErrorKind, FsError, MapEpoch, Reply, SlotId};
+use pando_types::{ErrorKind, FsError, MapEpoch, Reply, ShardId, SlotId};
 
 use crate::held_back::HeldBackCalls;
 use crate::leases::HeldLeases;
@@ -93,9 +93,7 @@ pub(crate) fn call<'a>(
         note_op_id(&message.request);
         let (mut attempts, mut first_sent) = (Attempts::default(), None);
         loop {
-            if let Some(error) = router.shut_out.get() {
-                return Err(CallFailure::Error(error.clone()));
-            }
+            check_answerable(router, &message.request).map_err(CallFailure::Error)?;
             let address = router.address(slot);
             message.cluster = router.cluster();
             message.incarnation = router.incarnation();
@@ -109,6 +107,7 @@ pub(crate) fn call<'a>(
                 Ok(mut answer) => {
                     observe(router, &address, &answer, sent);
                     leases.accept_declared(&mut answer.leases, recall_count, |slot| router.shard(slot));
+                    attempts.note_outage(router, slot, &message.request, &answer.result);
                     attempts.after_answer(router, slot, &address, answer.result, policy)
                 }
                 // The deadline has cut the attempt short, which says nothing about the server.
@@ -140,15 +139,41 @@ pub(crate) fn call<'a>(
                 }
                 NextStep::After(wait, reason) => {
                     if Instant::now() + wait >= deadline {
-                        return Err(CallFailure::Error(FsError::unavailable(format!(
-                            "no answer from the metadata server at {address} in time ({reason}); `pando status` shows which nodes are alive"
-                        ))));
+                        return Err(attempts.timed_out(&address, &reason));
                     }
                     tokio::time::sleep(wait).await;
                 }
             }
         }
     }))
+}
+
+/// Fails if it is useless to send a request.
+fn check_answerable(router: &Router, request: &Request) -> Result<(), FsError> {
+    if let Some(error) = router.shut_out.get() {
+        return Err(error.clone());
+    }
+    // Its sender goes on without a grant.
+    if matches!(request, Request::File(FileRequest::TakeBandwidth(_))) && router.outages.is_down(ShardId(0)) {
+        return Err(FsError::shard_down(ShardId(0)));
+    }
+    match request.named_shard() {
+        Some(shard) if router.is_retired(shard) => Err(FsError::shard_merged(shard)),
+        _ => Ok(()),
+    }
+}
+
+/// Runs `work` again if a merge replaces one of the shards that it names. The map is newer then.
+pub(crate) async fn across_merges<T, F: Future<Output = Result<T, FsError>>>(
+    work: impl Fn() -> F,
+) -> Result<T, FsError> {
+    for _ in 0..pando_types::limits::SHARDS_MAX {
+        match work().await {
+            Err(error) if error.is_shard_merged() => {}
+            result => return result,
+        }
+    }
+    Err(FsError::unavailable("shards kept merging during this call"))
 }
 
 /// Sends a request to one server, once. The caller falls back on [`call`] after any error. Leases
@@ -188,11 +213,32 @@ struct Attempts {
     redirects: u32,
     /// Addresses of servers that turned out to belong to another cluster.
     foreign_servers: BTreeSet<String>,
+    /// The last report of a shard without a majority.
+    outage: Option<String>,
 }
 
 impl Attempts {
     fn had_no_effect(&self) -> bool {
         !self.may_be_applied && !self.met_busy_server
+    }
+
+    fn note_outage(&mut self, router: &Router, slot: SlotId, request: &Request, result: &Result<Response, FsError>) {
+        match result {
+            Err(error) if error.is_shard_down() => {
+                router.outages.note(router.shard(slot), request, error);
+                self.outage = Some(error.detail.clone());
+            }
+            Err(_) => {}
+            Ok(_) => request.named_shard().into_iter().for_each(|shard| router.outages.note_answer(shard)),
+        }
+    }
+
+    /// The error of a call whose time is up.
+    fn timed_out(self, address: &str, reason: &str) -> CallFailure {
+        let silence = format!(
+            "no answer from the metadata server at {address} in time ({reason}); `pando status` shows which nodes are alive"
+        );
+        CallFailure::Error(FsError::unavailable(self.outage.unwrap_or(silence)))
     }
 
     fn after_answer(
@@ -237,6 +283,11 @@ impl Attempts {
                 }
                 // This server does not know the leader. Another one may.
                 router.try_next_server(slot, address);
+                NextStep::After(self.backoff(policy), error.detail)
+            }
+            // The asked shard works, but needs another one. Other calls must keep their leader.
+            ErrorKind::Unavailable if error.is_shard_down() && error != FsError::shard_down(router.shard(slot)) => {
+                (self.may_be_applied, self.accepted) = (true, true);
                 NextStep::After(self.backoff(policy), error.detail)
             }
             ErrorKind::Unavailable => {

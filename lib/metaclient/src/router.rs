@@ -10,11 +10,12 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use dashmap::DashSet;
 use pando_rpc::Pool;
 use pando_types::epoch::{Generation, Incarnation, MapEpoch};
-use pando_types::shard_map::{ClusterTag, ShardMap};
+use pando_types::shard_map::{ClusterTag, Shard, ShardMap};
 use pando_types::{FeatureLevel, FsError, NodeId, ShardId, SlotId};
 use parking_lot::RwLock;
 
 use crate::avoided_servers::AvoidedServers;
+use crate::outages::ShardOutages;
 
 pub(crate) type SlotsByShard = BTreeMap<ShardId, Vec<(SlotId, SlotId)>>;
 
@@ -30,6 +31,7 @@ pub(crate) struct Router {
     /// The servers whose last attempt failed, so that each outage of a server is logged once.
     unreachable: DashSet<String>,
     pub(crate) avoided: AvoidedServers,
+    pub(crate) outages: ShardOutages,
     /// Set once a server has said that this client is evicted or its certificate is revoked.
     pub(crate) shut_out: OnceLock<FsError>,
     /// The highest feature level in any answer.
@@ -63,6 +65,7 @@ impl Router {
             generation: AtomicU64::new(Generation::FIRST.0),
             unreachable: DashSet::new(),
             avoided: AvoidedServers::default(),
+            outages: ShardOutages::default(),
             shut_out: OnceLock::new(),
             level: 0.into(),
         }
@@ -118,6 +121,11 @@ impl Router {
         self.read(|t| t.map.as_ref().and_then(|m| m.shard_of(slot)).map_or(ShardId(0), |s| s.id))
     }
 
+    /// Whether a merge has replaced a shard.
+    pub(crate) fn is_retired(&self, shard: ShardId) -> bool {
+        self.read(|table| table.map.as_ref().is_some_and(|map| map.is_retired(shard)))
+    }
+
     /// Every shard, with one of its slots; shard 0 before there is a map.
     pub(crate) fn shards(&self) -> Vec<(ShardId, SlotId)> {
         let mut shards: Vec<(ShardId, SlotId)> = self.read(|t| {
@@ -166,13 +174,29 @@ impl Router {
             let map = table.map.as_ref()?;
             let shard = map.shard_of(slot)?;
             let node = match table.choice.get(&shard.id) {
-                Some(Choice::Seed) => return None,
+                Some(Choice::Seed) => self.stand_in_for_seed(map, shard)?,
                 Some(Choice::Replica(node)) => *node,
                 None => shard.leader.or_else(|| shard.replicas.first().copied())?,
             };
             map.address_of(node).map(str::to_owned)
         })
-        .unwrap_or_else(|| self.seeds[self.seed.load(Ordering::Relaxed) % self.seeds.len()].clone())
+        .unwrap_or_else(|| self.current_seed().to_owned())
+    }
+
+    fn current_seed(&self) -> &str {
+        &self.seeds[self.seed.load(Ordering::Relaxed) % self.seeds.len()]
+    }
+
+    /// Another node, if the seed is one of the replicas that have just failed, or does not answer
+    /// either. It knows where the shard has gone, or that it is down.
+    fn stand_in_for_seed(&self, map: &ShardMap, shard: &Shard) -> Option<NodeId> {
+        let seed = self.current_seed();
+        let is_replica = shard.replicas.iter().any(|node| map.address_of(*node) == Some(seed));
+        if !is_replica && !self.avoided.contains(seed) {
+            return None;
+        }
+        let others = Vec::from_iter(map.nodes.iter().map(|node| node.id).filter(|id| !shard.replicas.contains(id)));
+        Some(others[self.seed.load(Ordering::Relaxed).checked_rem(others.len())?])
     }
 
     /// The replica of a slot's shard that has this turn, unless it is avoided or presumably leads.

@@ -29,6 +29,8 @@ pub(crate) struct ClientSession {
     polled: Mutex<BTreeSet<ShardId>>,
     /// The shards that have been asked whether they know the session, or that are older than it.
     asked: Mutex<BTreeSet<ShardId>>,
+    /// Held while a shard is being joined. A shard that is down must not delay the others.
+    joining: Mutex<BTreeMap<ShardId, Arc<tokio::sync::Mutex<()>>>>,
     window: Mutex<Window>,
     /// Notified when the window has room again.
     freed: Notify,
@@ -95,6 +97,7 @@ impl ClientSession {
             joined: RwLock::new(BTreeMap::from([(ShardId(0), StateRecord::default())])),
             polled: Mutex::default(),
             asked: Mutex::default(),
+            joining: Mutex::default(),
             window: Mutex::new(window),
             freed: Notify::new(),
             ended: AtomicBool::new(false),
@@ -176,6 +179,25 @@ impl ClientSession {
     pub(crate) fn mark_joined(&self, shard: ShardId) {
         let save = || self.state.add(|| JoinedShard { session: self.id, shard });
         self.joined.write().entry(shard).or_insert_with(save);
+    }
+
+    pub(crate) fn joining(&self, shard: ShardId) -> Arc<tokio::sync::Mutex<()>> {
+        self.joining.lock().entry(shard).or_default().clone()
+    }
+
+    pub(crate) async fn wait_for_joins(&self) {
+        let joins = self.joining.lock().clone();
+        for join in joins.into_values() {
+            drop(join.lock().await);
+        }
+    }
+
+    /// Drops what is known of a shard that no longer exists.
+    pub(crate) fn forget(&self, shard: ShardId) {
+        self.joined.write().remove(&shard);
+        self.joining.lock().remove(&shard);
+        self.stop_polling(shard);
+        self.ask_again(shard);
     }
 
     pub(crate) fn joined_shards(&self) -> Vec<ShardId> {

@@ -23,8 +23,7 @@ pub const SNAP_NAME: &[u8] = b".snap";
 /// Marks a snapshot inode number. Servers never use the slots that have this bit.
 const MARK: u64 = 1 << 62;
 const INDEX_BITS: u32 = 14;
-/// Servers give directories slots up to 1024.
-const SLOT_BITS: u32 = 11;
+const SLOT_BITS: u32 = pando_types::slot_blocks::USED_SLOT_BITS;
 const SEQUENCE_BITS: u32 = 62 - INDEX_BITS - SLOT_BITS;
 /// The name of a snapshot is looked up at shard 0 again after this time, because another shard may
 /// have missed its deletion.

@@ -20,6 +20,7 @@ mod classify;
 mod credentials;
 mod environment;
 pub(crate) mod foreign;
+mod garbage;
 mod google;
 mod hedge;
 mod identity;
@@ -54,6 +55,7 @@ use pando_types::request::MountInfo;
 
 use self::bucket::Bucket;
 pub use self::environment::Environment;
+pub use self::garbage::DeletedSegments;
 pub use self::local::Disk;
 use self::objects::Objects;
 use self::reader::{RangeEnd, Reader};

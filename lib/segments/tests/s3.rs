@@ -392,3 +392,22 @@ async fn busy_or_silent_server_fails_after_the_last_try() {
         assert_eq!(server.await.unwrap(), 3, "each try asked once");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn segments_of_one_session_are_listed_alone_and_deleted_in_one_request() {
+    let server = Server::start();
+    let faults = StoreFaults::new();
+    let store = server.store("s3://grove/prefix").await.with_faults(faults.clone());
+    let ids = Vec::from_iter((0..30).map(id));
+    for own in &ids {
+        store.put(*own, segment(b"own")).await.unwrap();
+        store.put(SegmentId { session: SessionId(0xfeed1), ..*own }, segment(b"other")).await.unwrap();
+    }
+    let folders = futures::stream::iter(0..=255).flat_map(|folder| store.list_sessions(folder, &[ids[0].session]));
+    let mut listed: Vec<_> = folders.map(Result::unwrap).collect().await;
+    listed.sort();
+    assert_eq!(listed, ids);
+    assert_eq!(store.delete_many(&ids).await.gone, ids);
+    assert_eq!(faults.calls(StoreOperation::Delete), 1);
+    assert_eq!(store.list().count().await, 30);
+}

@@ -371,6 +371,19 @@ pub enum Command {
     /// Ends the generation of shard 0 without a snapshot, for a restore point. Reply:
     /// [`Reply::Snapshot`] with that generation.
     EndGeneration,
+    /// Stops the shard for a merge, which the map after `epoch` makes or gives up. EAGAIN unless
+    /// the shard has `slot_count` slots and no unfinished work with other shards.
+    Freeze { epoch: crate::epoch::MapEpoch, slot_count: u32 },
+    /// Ends the freeze of `epoch`, from the next log entry on.
+    Thaw { epoch: crate::epoch::MapEpoch },
+    /// Records that the first `folders` of the store have no leaked segment of these ended
+    /// sessions. With all folders, the sessions are forgotten.
+    SweepSessions { sessions: Vec<SessionId>, folders: u16 },
+    /// Adds links to a slot. A link to the slot itself says that it has all of them.
+    LinkSlots { slot: SlotId, links: Vec<crate::reach::SlotLink> },
+    /// Moves the names of a small directory back from its fragments, and removes those. EAGAIN
+    /// unless `names` has all names, in order.
+    Unfragment { directory: InodeId, names: Vec<FileName> },
 }
 
 /// Whether the attribute of a [`Command::SetXattr`] may or must exist.

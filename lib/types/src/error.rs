@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::ids::ShardId;
 use crate::shard_map::ShardMap;
 
 /// A Linux errno value.
@@ -31,7 +32,8 @@ errnos! {
     EPERM = 1, ENOENT = 2, EINTR = 4, EIO = 5, ENXIO = 6, E2BIG = 7, EBADF = 9, EAGAIN = 11, ENOMEM = 12, EACCES = 13,
     EBUSY = 16, EEXIST = 17, EXDEV = 18, ENODEV = 19, ENOTDIR = 20, EISDIR = 21, EINVAL = 22, ENFILE = 23, ENOTTY = 25, ETXTBSY = 26,
     EFBIG = 27, ENOSPC = 28, EROFS = 30, EMLINK = 31, ERANGE = 34, EDEADLK = 35, ENAMETOOLONG = 36, ENOLCK = 37, ENOSYS = 38, ENOTEMPTY = 39,
-    ELOOP = 40, ENODATA = 61, EPROTO = 71, EOVERFLOW = 75, EOPNOTSUPP = 95, ESHUTDOWN = 108, ETIMEDOUT = 110, ESTALE = 116, EDQUOT = 122,
+    ELOOP = 40, ENODATA = 61, EPROTO = 71, EOVERFLOW = 75, EOPNOTSUPP = 95, ESHUTDOWN = 108, ETIMEDOUT = 110,
+    EREMCHG = 78, EHOSTDOWN = 112, ESTALE = 116, EDQUOT = 122,
     EKEYREVOKED = 128,
 }
 
@@ -96,6 +98,28 @@ impl FsError {
     /// Whether this is an [`FsError::incompatible`].
     pub fn is_incompatible(&self) -> bool {
         self.errno == Errno::EPROTO
+    }
+
+    /// The request needs a shard that has been without a majority for longer than an election.
+    pub fn shard_down(shard: ShardId) -> FsError {
+        let detail = format!("shard {shard} has no majority; `pando status` shows which nodes to start");
+        FsError { kind: ErrorKind::Unavailable, errno: Errno::EHOSTDOWN, detail }
+    }
+
+    /// Whether this is an [`FsError::shard_down`].
+    pub fn is_shard_down(&self) -> bool {
+        self.errno == Errno::EHOSTDOWN
+    }
+
+    /// The request names a shard that a merge has replaced.
+    pub fn shard_merged(shard: ShardId) -> FsError {
+        let detail = format!("shard {shard} has been merged meanwhile; try again");
+        FsError { kind: ErrorKind::Unavailable, errno: Errno::EREMCHG, detail }
+    }
+
+    /// Whether this is an [`FsError::shard_merged`].
+    pub fn is_shard_merged(&self) -> bool {
+        self.errno == Errno::EREMCHG
     }
 
     /// A limit or a long preparation delays the request, and this attempt has had no effect. The

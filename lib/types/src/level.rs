@@ -67,6 +67,13 @@ impl FeatureLevel {
     pub const LEADER_HINTS: FeatureLevel = FeatureLevel(3);
     /// The metadata is backed up, and a dead segment waits for the restore points that need it.
     pub const BACKUPS: FeatureLevel = FeatureLevel(3);
+    /// The map has settings of placement, shards merge, and idle Raft groups sleep.
+    pub const ELASTICITY: FeatureLevel = FeatureLevel(3);
+    /// A shard remembers its ended sessions for a while, and lets none of them join again.
+    pub const ENDED_SESSIONS: FeatureLevel = FeatureLevel(3);
+    /// Slots record their links, accounts follow their slots, and a quota is shared out by the
+    /// shard of its directory.
+    pub const REACH: FeatureLevel = FeatureLevel(3);
 
     /// The oldest release that can run at this level, if this program knows the level.
     pub fn first_release(self) -> Option<Release> {

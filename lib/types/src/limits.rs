@@ -103,6 +103,8 @@ pub const FRAGMENTS_PER_DIRECTORY: usize = 16;
 /// Names that move to fragments in one batch; changes to them wait meanwhile. Such an entry is
 /// applied in a millisecond or two.
 pub const NAMES_PER_MOVE: usize = 512;
+/// A quiet directory with at most this many names loses its fragments, in one change.
+pub const NAMES_PER_UNFRAGMENT_MAX: usize = 256;
 /// Most inodes whose records one reclaim command removes.
 pub const INODES_PER_RECLAIM_MAX: usize = 256;
 /// Most extents that one reclaim command removes. An inode with more stays an orphan.
@@ -236,6 +238,10 @@ pub const SESSION_TTL_MS: u64 = 30_000;
 pub const NODES_MAX: usize = 256;
 /// Most shards of a cluster.
 pub const SHARDS_MAX: usize = 4096;
+/// A tree with more slots counts as needing every shard. Following its links would take too long.
+pub const REACH_SLOTS_MAX: usize = 8192;
+/// The folders of the object store over which the segments are spread.
+pub const STORE_FOLDERS: u16 = 256;
 /// Longest `host:port`, in bytes: a DNS name has at most 253.
 pub const ADDRESS_BYTES_MAX: usize = 300;
 

@@ -111,6 +111,9 @@ pub struct FullReport {
     /// `None` for a tenant, and below the feature level of backups.
     #[serde(with = "Since::<3>")]
     pub backup: Option<BackupFigures>,
+    /// The bytes of state of each shard. Only the leader of shard 0 knows them.
+    #[serde(with = "Since::<3>")]
+    pub shard_sizes: BTreeMap<crate::ids::ShardId, u64>,
 }
 
 impl Deref for FullReport {

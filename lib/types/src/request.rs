@@ -12,7 +12,7 @@ use crate::codec::Since;
 use crate::command::Envelope;
 use crate::epoch::{Generation, Incarnation, MapEpoch};
 use crate::error::FsError;
-use crate::ids::{InodeId, SessionId};
+use crate::ids::{InodeId, SessionId, ShardId};
 use crate::level::{FeatureLevel, Release};
 use crate::shard_map::ClusterTag;
 
@@ -47,6 +47,7 @@ mod file;
 mod keys;
 mod node_poll;
 mod peer;
+mod placement;
 mod projects;
 mod read;
 mod response;
@@ -63,6 +64,7 @@ pub use file::*;
 pub use keys::*;
 pub use node_poll::*;
 pub use peer::*;
+pub use placement::*;
 pub use projects::*;
 pub use read::*;
 pub use response::{Answer, Response};
@@ -92,6 +94,32 @@ pub enum Request {
 }
 
 impl Request {
+    /// The shard that must answer a client's request, if that names one instead of an inode.
+    pub fn named_shard(&self) -> Option<ShardId> {
+        match self {
+            Request::File(
+                FileRequest::JoinSession(JoinSession { shard, .. })
+                | FileRequest::KeepAlive(KeepAlive { shard, .. })
+                | FileRequest::DeclareHoldings(DeclareHoldings { shard, .. })
+                | FileRequest::CloseSession(CloseSession { shard, .. })
+                | FileRequest::PollRecalls(PollRecalls { shard, .. })
+                | FileRequest::ReadTotals(ReadTotals { shard })
+                | FileRequest::ListChanges(ListChanges { shard, .. })
+                | FileRequest::ReadApplied(ReadApplied { shard })
+                | FileRequest::ScanNames(ScanNames { applied: AppliedIndex { shard, .. }, .. })
+                | FileRequest::SumInodes(SumInodes { applied: AppliedIndex { shard, .. }, .. }),
+            )
+            | Request::Status(StatusRequest::ReadSnapshotTotals(ReadSnapshotTotals { shard }))
+            | Request::Cluster(
+                ClusterRequest::RunFsck(RunFsck { shard })
+                | ClusterRequest::CompareReplicas(CompareReplicas { shard })
+                | ClusterRequest::CollectGarbage(CollectGarbage { shard })
+                | ClusterRequest::RecountProjects(RecountProjects { shard }),
+            ) => Some(*shard),
+            _ => None,
+        }
+    }
+
     /// The command and op id, if this is an [`ApplyChange`].
     pub fn envelope(&self) -> Option<&Envelope> {
         match self {

@@ -3,6 +3,8 @@
 //! Invariant ([`ShardMap::validate`]): the ranges cover every slot once, in order, and name known
 //! nodes.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use crate::backup_settings::BackupSettings;
@@ -11,6 +13,7 @@ use crate::epoch::{Incarnation, MapEpoch};
 use crate::hash::fnv1a;
 use crate::ids::{NodeId, ShardId, SlotId};
 use crate::limits::{ADDRESS_BYTES_MAX, NODES_MAX, SHARDS_MAX};
+use crate::placement::{MergeOrigin, Placement};
 
 /// With three replicas, one may fail.
 pub const REPLICAS_DEFAULT: u8 = 3;
@@ -39,6 +42,8 @@ pub struct ShardMap {
     pub incarnation: Incarnation,
     #[serde(with = "Since::<3>")]
     pub backup: Box<BackupSettings>,
+    #[serde(with = "Since::<3>")]
+    pub placement: Box<Placement>,
 }
 
 /// The location of an object store that has moved.
@@ -110,6 +115,9 @@ pub struct Labels {
     pub rack: String,
     /// A machine.
     pub node: String,
+    /// Not a fault domain: the node is kept for the tenants that are given this pool.
+    #[serde(with = "Since::<3>")]
+    pub pool: String,
 }
 
 impl ShardMap {
@@ -127,6 +135,7 @@ impl ShardMap {
             store: None,
             incarnation: Incarnation::FIRST,
             backup: Box::default(),
+            placement: Box::default(),
         }
     }
 
@@ -140,9 +149,22 @@ impl ShardMap {
     }
 
     pub fn shard(&self, id: ShardId) -> Option<&Shard> {
-        // Shards are numbered in the order of the list, so the search is rarely needed.
-        let at_its_number = self.shards.get(id.0 as usize).filter(|shard| shard.id == id);
-        at_its_number.or_else(|| self.shards.iter().find(|shard| shard.id == id))
+        self.shards.binary_search_by_key(&id, |shard| shard.id).ok().map(|at| &self.shards[at])
+    }
+
+    /// Whether a merge has replaced a shard. A shard that is newer than this map has a higher id
+    /// than all of its shards.
+    pub fn is_retired(&self, id: ShardId) -> bool {
+        self.shard(id).is_none() && self.shards.last().is_some_and(|newest| id < newest.id)
+    }
+
+    /// The number of slots of each shard.
+    pub fn slot_counts(&self) -> BTreeMap<ShardId, u32> {
+        let mut counts = BTreeMap::new();
+        for range in &self.ranges {
+            *counts.entry(range.shard).or_default() += range.last.0 - range.first.0 + 1;
+        }
+        counts
     }
 
     /// This map with another leader hint. Leaders change without a new epoch.
@@ -158,7 +180,15 @@ impl ShardMap {
     #[doc(hidden)]
     pub fn leader_hint(&self, shard: ShardId, leader: NodeId) -> ShardMap {
         let shards = vec![Shard { id: shard, replicas: Vec::new(), leader: Some(leader) }];
-        ShardMap { ranges: Vec::new(), shards, nodes: Vec::new(), store: None, backup: Box::default(), ..*self }
+        ShardMap {
+            ranges: Vec::new(),
+            shards,
+            nodes: Vec::new(),
+            store: None,
+            backup: Box::default(),
+            placement: Box::default(),
+            ..*self
+        }
     }
 
     /// The shard and its leader, if this is a [`ShardMap::leader_hint`].
@@ -201,8 +231,45 @@ impl ShardMap {
         }
         let replicas = self.shard(from)?.replicas.clone();
         self.ranges = ranges;
-        self.shards.push(Shard { id, replicas, leader: None });
+        self.add_successor(from, Shard { id, replicas, leader: None });
         Some(id)
+    }
+
+    /// Replaces two shards by a new one, and returns its id. `None` unless they exist, and have the
+    /// same replicas.
+    pub fn merge(&mut self, origin: MergeOrigin) -> Option<ShardId> {
+        let [first, second] = origin.sources;
+        assert!(first != second && !origin.sources.contains(&ShardId(0)), "shard 0 keeps its id");
+        let id = ShardId(self.shards.last()?.id.0 + 1);
+        let replicas = self.shard(first)?.replicas.clone();
+        if self.shard(second)?.replicas != replicas {
+            return None;
+        }
+        for range in std::mem::take(&mut self.ranges) {
+            let shard = if origin.sources.contains(&range.shard) { id } else { range.shard };
+            match self.ranges.last_mut() {
+                Some(before) if before.shard == shard => before.last = range.last,
+                _ => self.ranges.push(SlotRange { shard, ..range }),
+            }
+        }
+        self.add_successor(first, Shard { id, replicas, leader: None });
+        for source in origin.sources {
+            self.shards.retain(|shard| shard.id != source);
+            self.placement.merging.retain(|pair| !pair.contains(&source));
+            self.placement.merged.remove(&source);
+            self.placement.reserved.remove(&source);
+        }
+        self.placement.merged.insert(id, origin);
+        Some(id)
+    }
+
+    /// Adds a shard that has got slots of `source`.
+    fn add_successor(&mut self, source: ShardId, shard: Shard) {
+        self.placement.merging.retain(|pair| !pair.contains(&source));
+        if let Some(reservation) = self.placement.reserved.get(&source).cloned() {
+            self.placement.reserved.insert(shard.id, reservation);
+        }
+        self.shards.push(shard);
     }
 
     /// The shard that owns a slot; a valid map has one for each.
@@ -259,6 +326,20 @@ mod tests {
         assert_eq!(map.validate(), Ok(()));
         assert_eq!(map.shard_of(SlotId(99)).map(|s| s.id), Some(ShardId(0)));
         assert_eq!(map.shard_of(SlotId(100)).map(|s| s.id), Some(ShardId(1)));
+    }
+
+    #[test]
+    fn merge_makes_a_new_shard_and_retires_both_sources() {
+        let mut map = ShardMap::single(NodeId(1), "127.0.0.1:1".into());
+        let sources = [100, 200].map(|first| map.split(ShardId(0), &[(SlotId(first), SlotId(first + 99))]).unwrap());
+        map.placement.merging.push(sources);
+        let origin = MergeOrigin { sources, frozen_in: map.epoch, mark: Vec::new() };
+        assert_eq!(map.merge(origin.clone()), Some(ShardId(3)));
+        assert_eq!(map.validate(), Ok(()));
+        assert_eq!(map.slots_of(ShardId(3)), [(SlotId(100), SlotId(299))]);
+        assert_eq!([0, 1, 2, 3, 4].map(|id| map.is_retired(ShardId(id))), [false, true, true, false, false]);
+        assert!(map.placement.merging.is_empty());
+        assert_eq!(map.merge(origin), None);
     }
 
     #[test]

@@ -6,7 +6,7 @@ use pando_types::backup::{BackupChain, BackupManifest, BackupObject, ObjectName,
 use pando_types::{FsError, Generation, Incarnation, ShardId};
 use tracing::warn;
 
-use crate::backup_store::{BackupStore, POINTS, SHARDS, folder_of, incarnation_of, path_of};
+use crate::backup_store::{BackupStore, POINTS, SHARDS, folder_of, incarnation_of, path_of, shard_of, shards_of};
 
 pub(super) type Chains = BTreeMap<ShardId, BackupChain>;
 
@@ -23,6 +23,8 @@ pub(super) struct Catalog {
     swept_for: Option<RestorePoint>,
     /// For each shard, the image index of its last sweep, and whether that was in a stall.
     swept_images: BTreeMap<ShardId, (u64, bool)>,
+    /// The number of retired shards at their last sweep.
+    swept_retired: usize,
     /// No point is left that holds its bytes.
     is_stalled: bool,
 }
@@ -40,6 +42,7 @@ impl Catalog {
             has_earlier,
             given_up: Vec::new(),
             swept_for: None,
+            swept_retired: 0,
             is_stalled: false,
             swept_images: BTreeMap::new(),
         };
@@ -109,7 +112,21 @@ impl Catalog {
                 self.swept_images.insert(*shard, (chain.image.position.index, self.is_stalled));
             }
         }
+        self.sweep_retired(&needed).await?;
         self.swept_for = oldest;
+        Ok(())
+    }
+
+    /// Deletes the folders of the shards that were merged before the oldest point.
+    async fn sweep_retired(&mut self, oldest: &Chains) -> Result<(), FsError> {
+        let Some(newest) = oldest.keys().next_back() else { return Ok(()) };
+        let retired = newest.0 as usize + 1 - oldest.len();
+        if retired > self.swept_retired {
+            let is_retired = |shard: ShardId| shard < *newest && !oldest.contains_key(&shard);
+            self.store.sweep(&shards_of(self.incarnation), |path| shard_of(path).is_some_and(is_retired)).await?;
+            self.swept_images.retain(|shard, _| !is_retired(*shard));
+            self.swept_retired = retired;
+        }
         Ok(())
     }
 

@@ -34,7 +34,9 @@ impl Coordinator<'_> {
         let node = self.node;
         let released = node.backup.state.lock().released;
         let mut requests = Vec::new();
-        for shard in &node.cluster.map()?.shards {
+        let map = node.cluster.map()?;
+        self.chains.retain(|shard, _| !map.is_retired(*shard));
+        for shard in &map.shards {
             let known = self.chains.get(&shard.id).cloned().map(Box::new);
             requests.push(ReadChain { shard: shard.id, scope: self.scope.id, known, released, order });
         }

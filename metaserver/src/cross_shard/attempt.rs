@@ -13,6 +13,7 @@ use futures::future::join_all;
 use pando_engine::{Kv, read, rehearse};
 use pando_types::command::Decide;
 use pando_types::intent::{Decided, Fact, IntentId, Want};
+use pando_types::shard_map::ShardMap;
 use pando_types::{Command, Envelope, Errno, FsError, Reply, ShardId};
 use tokio::time::Instant;
 use tracing::debug;
@@ -106,6 +107,7 @@ impl<'a> Attempt<'a> {
         if by_shard.contains_key(&self.replica.shard) {
             return Ok(false);
         }
+        self.skip_down_shards(&map, &mut by_shard).await?;
         self.asked.extend(by_shard.keys());
         let (node, intent) = (self.node, self.intent);
         let asked = by_shard.into_iter().map(|(shard, wants)| async move {
@@ -123,6 +125,25 @@ impl<'a> Attempt<'a> {
             }
         }
         Ok(true)
+    }
+
+    /// The removal of a tree asks where all directories with snapshots are. Those in a shard that
+    /// the tree does not reach are outside, so that shard need not answer.
+    async fn skip_down_shards(
+        &mut self,
+        map: &ShardMap,
+        by_shard: &mut BTreeMap<ShardId, Vec<Want>>,
+    ) -> Result<(), FsError> {
+        let Command::Detach { parent, .. } = self.envelope.command else { return Ok(()) };
+        let down = Vec::from_iter(by_shard.keys().copied().filter(|shard| self.node.is_down(*shard)));
+        self.node.require_outside(map, &down, &[parent.slot()]).await?;
+        for shard in down {
+            for want in by_shard.remove(&shard).unwrap_or_default() {
+                let Want::Path(inode) = want else { return Err(FsError::shard_down(shard)) };
+                self.facts.entry(self.replica.shard).or_default().push(Fact::Inode { inode, record: None });
+            }
+        }
+        Ok(())
     }
 
     fn decide(&self) -> Envelope {
@@ -159,6 +180,8 @@ pub(super) async fn finish_all(
             match result {
                 Ok(Reply::Done) => return Ok(()),
                 Ok(other) => return Err(FsError::bug(format!("finishing a change was answered with {other:?}"))),
+                // A shard freezes only when it has nothing prepared.
+                Err(_) if node.cluster.map()?.is_retired(*shard) => return Ok(()),
                 Err(error) if Instant::now() >= deadline => return Err(error),
                 Err(_) => tokio::time::sleep(FINISH_PAUSE).await,
             }

@@ -8,15 +8,17 @@ use std::sync::Arc;
 use pando_engine::read;
 use pando_rpc::time_scale::session_ttl;
 use pando_types::holdings::Holdings;
-use pando_types::limits::SESSIONS_PER_REQUEST_MAX;
+use pando_types::limits::{SESSIONS_PER_REQUEST_MAX, STORE_FOLDERS};
 use pando_types::request::FindEndedSessions;
-use pando_types::{Errno, FsError, SessionId, ShardId};
+use pando_types::{Command, Errno, FsError, SessionId, ShardId};
 
 use crate::leader::Leader;
 use crate::node::LocalNode;
 
 /// The time between two rounds, in session TTLs. Nobody waits for a session that is away.
 const INTERVAL_TTLS: u32 = 10;
+/// How long a shard remembers an ended session. Its client has learned of the end long before.
+const REMEMBERED_TTLS: u32 = 120;
 
 /// Runs until it is dropped.
 pub(crate) async fn run(node: Arc<LocalNode>) {
@@ -37,6 +39,26 @@ async fn close_ended(node: &LocalNode, leader: &Leader) -> Result<(), FsError> {
         let request = FindEndedSessions { sessions: batch.iter().map(|(session, _)| *session).collect() };
         for session in node.ask_shard(ShardId(0), request).await? {
             leader.close_session(session).await?;
+        }
+    }
+    forget_ended(leader).await
+}
+
+/// Shard 0 keeps its records until it has searched for their leaks.
+async fn forget_ended(leader: &Leader) -> Result<(), FsError> {
+    let replica = &leader.replica;
+    let mut first = SessionId(0);
+    while replica.shard != ShardId(0) {
+        let ended =
+            replica.read(|view| read::ended_sessions(view, replica.shard, first, SESSIONS_PER_REQUEST_MAX)).await?;
+        let Some((last, _)) = ended.last() else { break };
+        first = SessionId(last.0 + 1);
+        let old = ended
+            .iter()
+            .filter(|(_, record)| replica.clock.now().distance(record.time) > session_ttl() * REMEMBERED_TTLS);
+        let sessions = Vec::from_iter(old.map(|(session, _)| *session));
+        if !sessions.is_empty() {
+            replica.propose_in_background(Command::SweepSessions { sessions, folders: STORE_FOLDERS }).await?;
         }
     }
     Ok(())

@@ -61,6 +61,9 @@ async fn run_round(node: &LocalNode, leader: Arc<Leader>) {
             debug!(%directory, %error, "a directory is not fragmented yet");
         }
     }
+    if let Err(error) = with_timeout(super::unfragment::merge_next(node, &leader)).await {
+        debug!(%error, "a directory keeps its fragments");
+    }
     let moving: Vec<InodeId> = leader.replica.summary().locks.moving().map(|(directory, _)| directory).collect();
     for directory in moving {
         let turn = Instant::now() + TIME_SLICE;
@@ -85,7 +88,7 @@ async fn with_timeout(step: impl Future<Output = Result<(), FsError>>) -> Result
 /// Creates a directory's fragments. Does nothing with one shard, where they would only add cost.
 async fn create_fragments(node: &LocalNode, leader: &Leader, directory: InodeId) -> Result<(), FsError> {
     let map = node.cluster.map()?;
-    let slots = slots::slots_of_fragments(&map, directory);
+    let slots = slots::slots_of_fragments(&map, directory, |shard| !node.is_down(shard));
     // A fragment can be reported as large too, and is not fragmented again.
     if map.shards.len() < 2 || !leader.replica.read(|view| read::is_unfragmented_directory(view, directory)).await? {
         return Ok(());

@@ -125,6 +125,8 @@ async fn finish_decided(
 async fn ask_outcome(node: &LocalNode, replica: &Replica, intent: IntentId) -> Result<(), FsError> {
     let steps = match node.leading_replica(intent.shard) {
         Ok(_) => resolve(node, intent, replica.shard).await?,
+        // A shard freezes only when it has finished all that it has decided.
+        Err(_) if node.cluster.map()?.is_retired(intent.shard) => Vec::new(),
         Err(_) => node.ask_shard(intent.shard, ReadOutcome { shard: replica.shard, intent }).await?,
     };
     replica.proposer.propose_own(Command::Finish { intent, steps }).await.map(|_| ())

@@ -2,23 +2,26 @@
 //! shards end it too.
 //!
 //! Not here: keeping history (engine), dropping it (`collect/history.rs`). Invariants: a snapshot
-//! is acknowledged only after every shard has ended its generation, so it contains no later change;
-//! every leader of shard 0 keeps the other shards' snapshot lists current.
+//! is acknowledged only after every shard of its tree has ended its generation, so it contains no
+//! later change; every leader of shard 0 keeps the other shards' snapshot lists current.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::try_join_all;
 use pando_engine::{Kv, read};
+use pando_types::request::FindUndecided;
 use pando_types::{
-    Command, Envelope, Errno, ErrorKind, FeatureLevel, FileName, FsError, Generation, InodeId, MapEpoch, Reply,
-    ShardId, Snapshots,
+    Command, Envelope, Errno, ErrorKind, FeatureLevel, FileName, FsError, Generation, InodeId, Reply, ShardId,
+    Snapshots,
 };
 use tokio::time::Instant;
 use tracing::{debug, warn};
 
 use super::removed::is_removed;
 use crate::node::LocalNode;
+use crate::node::reach::ShardChoice;
 use crate::replica::Replica;
 use crate::replica::propose::own_envelope;
 
@@ -82,7 +85,7 @@ async fn roll_back(replica: &Replica, directory: InodeId, name: FileName) -> Res
 
 /// Tells the other shards of a deleted snapshot. Until then they refuse to remove its directory.
 pub(crate) async fn announce_deletion(node: &LocalNode, replica: &Replica) {
-    let announce = async { broadcast(node, &read_list(replica).await?).await };
+    let announce = async { broadcast(node, &read_list(replica).await?, InodeId::ROOT).await };
     if !matches!(tokio::time::timeout(DELETION_WAIT, announce).await, Ok(Ok(()))) {
         debug!("a shard will learn later that a snapshot is deleted");
     }
@@ -103,9 +106,10 @@ async fn try_create(
     exists: bool,
 ) -> Result<Reply, FsError> {
     if !exists {
-        // Check that all shards are reachable first, or the others would wait in the next
+        // Check that the shards are reachable first, or the others would wait in the next
         // generation.
-        broadcast(node, &read_list(replica).await?).await?;
+        broadcast(node, &read_list(replica).await?, directory).await?;
+        refuse_undecided(node).await?;
     }
     let generation = match end_in_root(node, replica, envelope).await? {
         Reply::Snapshot(generation) => generation,
@@ -115,7 +119,7 @@ async fn try_create(
     if snapshots.lack_generation(generation) {
         return Err(FsError::unavailable("it was deleted meanwhile"));
     }
-    broadcast(node, &snapshots).await?;
+    broadcast(node, &snapshots, directory).await?;
     // Every shard now refuses to remove the directory, so an earlier removal is visible.
     if node.cluster.level.present() >= FeatureLevel::REMOVED_TREES && is_removed(node, directory).await? {
         return Err(FsError::user(Errno::ENOENT));
@@ -127,7 +131,9 @@ async fn try_create(
 pub(crate) async fn end_generation(node: &LocalNode, replica: &Replica) -> Result<Generation, FsError> {
     let ending = async {
         match end_in_root(node, replica, own_envelope(Command::EndGeneration)).await? {
-            Reply::Snapshot(generation) => broadcast(node, &read_list(replica).await?).await.map(|()| generation),
+            Reply::Snapshot(generation) => {
+                broadcast(node, &read_list(replica).await?, InodeId::ROOT).await.map(|()| generation)
+            }
             other => Err(FsError::bug(format!("the end of a generation was answered with {other:?}"))),
         }
     };
@@ -152,10 +158,39 @@ async fn read_list(replica: &Replica) -> Result<Snapshots, FsError> {
     replica.read(|view| read::snapshots(view, ShardId(0))).await
 }
 
-async fn broadcast(node: &LocalNode, snapshots: &Snapshots) -> Result<(), FsError> {
-    let map = node.cluster.map()?;
-    let others = map.shards.iter().map(|shard| shard.id).filter(|id| *id != ShardId(0));
-    try_join_all(others.map(|id| send_list(node, id, snapshots))).await.map(|_| ())
+/// Sends the list to the other shards, also to those that a split or a merge makes meanwhile. Fails
+/// if one is down that the tree of `directory` may need.
+async fn broadcast(node: &LocalNode, snapshots: &Snapshots, directory: InodeId) -> Result<(), FsError> {
+    let mut done = BTreeSet::from([ShardId(0)]);
+    loop {
+        let map = node.cluster.map()?;
+        let ShardChoice { mut asked, skipped } = node.choose_shards(&map);
+        asked.retain(|shard, _| done.insert(*shard));
+        if asked.is_empty() {
+            return match skipped.first() {
+                Some(shard) if directory == InodeId::ROOT => Err(FsError::shard_down(*shard)),
+                _ => node.require_outside(&map, &skipped, &[directory.slot()]).await,
+            };
+        }
+        try_join_all(asked.into_keys().map(|shard| send_list(node, shard, snapshots))).await?;
+    }
+}
+
+/// A shard that waits for the decision of one that is down cannot end its generation. It would take
+/// no more changes if the others did.
+async fn refuse_undecided(node: &LocalNode) -> Result<(), FsError> {
+    let ShardChoice { asked, skipped } = node.choose_shards(&*node.cluster.map()?);
+    let Some(down) = skipped.first() else { return Ok(()) };
+    let answers =
+        asked.into_keys().map(|shard| node.ask_shard(shard, FindUndecided { shard, coordinators: skipped.clone() }));
+    if try_join_all(answers).await?.contains(&true) { Err(FsError::shard_down(*down)) } else { Ok(()) }
+}
+
+/// Answers a [`FindUndecided`].
+pub(crate) async fn find_undecided(node: &LocalNode, request: FindUndecided) -> Result<bool, FsError> {
+    let replica = node.leading_replica(request.shard)?;
+    replica.fence().await?;
+    Ok(replica.summary().locks.intents().any(|intent| request.coordinators.contains(&intent.shard)))
 }
 
 async fn send_list(node: &LocalNode, shard: ShardId, snapshots: &Snapshots) -> Result<(), FsError> {
@@ -165,6 +200,8 @@ async fn send_list(node: &LocalNode, shard: ShardId, snapshots: &Snapshots) -> R
             Ok(Reply::Done) => return Ok(()),
             Ok(Reply::Busy) => FsError::unavailable(format!("changes of shard {shard} are in progress")),
             Ok(other) => return Err(FsError::bug(format!("a list of snapshots was answered with {other:?}"))),
+            Err(_) if node.cluster.map()?.is_retired(shard) => return Ok(()),
+            Err(error) if error.is_shard_down() => return Err(FsError::unavailable(error.detail)),
             Err(error) => error,
         };
         if Instant::now() >= deadline {
@@ -176,7 +213,7 @@ async fn send_list(node: &LocalNode, shard: ShardId, snapshots: &Snapshots) -> R
 
 /// Sends the snapshot list to new shards and to shards that missed it. Runs until it is dropped.
 pub(crate) async fn run(node: Arc<LocalNode>) {
-    let mut sent: Option<(u64, MapEpoch)> = None;
+    let mut sent = None;
     loop {
         tokio::time::sleep(INTERVAL).await;
         let (Ok(replica), Ok(map)) = (node.leading_replica(ShardId(0)), node.cluster.map()) else {
@@ -191,10 +228,14 @@ pub(crate) async fn run(node: Arc<LocalNode>) {
                 continue;
             }
         };
-        let now = Some((snapshots.version, map.epoch));
+        // A shard that was down gets the list when it is up again.
+        let now = Some((snapshots.version, node.choose_shards(&map).asked));
         if sent != now {
-            match broadcast(&node, &snapshots).await {
+            match broadcast(&node, &snapshots, InodeId::ROOT).await {
                 Ok(()) => sent = now,
+                Err(error) if error.is_shard_down() => {
+                    sent = now.filter(|(_, up)| *up == node.choose_shards(&map).asked)
+                }
                 Err(error) => warn!(%error, "a shard does not know the newest list of snapshots yet"),
             }
         }

@@ -51,6 +51,7 @@ pub(crate) struct Leases {
     count_max: usize,
     old: old::OldLeases,
     in_doubt: Mutex<in_doubt::InDoubt>,
+    has_doubts: tokio::sync::Notify,
 }
 
 #[derive(Default)]
@@ -86,6 +87,7 @@ impl Default for Leases {
             count_max: LEASES_PER_SHARD_MAX,
             old: old::OldLeases::default(),
             in_doubt: Mutex::default(),
+            has_doubts: tokio::sync::Notify::new(),
         }
     }
 }

@@ -1,11 +1,13 @@
-//! Measures a shard's load in requests per second.
+//! Measures a shard's load in requests per second, and the size of its state.
 //!
-//! Not here: balancing (`placement/planner.rs`). Invariants: counting a request costs one atomic
-//! addition; a new leader reports no load until it has a meaningful sample.
+//! Not here: balancing (`placement/leaders.rs`). Invariants: counting most requests costs one
+//! atomic addition; a new leader reports no load until it has a meaningful sample.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use pando_types::SlotId;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
@@ -14,12 +16,28 @@ const WINDOW: Duration = Duration::from_secs(60);
 /// How long a replica must lead before it reports its load.
 const SAMPLE_TIME_MIN: Duration = Duration::from_secs(5);
 
+/// The slot of every request of so many is noted. A prime is in step with no pattern of requests.
+const SLOT_SAMPLE_STEP: u64 = 17;
+/// The samples are halved at this number, so that they follow the load and stay few.
+const SLOT_SAMPLES_MAX: u64 = 4096;
+/// How often the size of the state is estimated.
+const SIZE_INTERVAL: Duration = Duration::from_secs(5);
+
 /// A request counter and its moving average.
 #[derive(Default)]
 pub(crate) struct Load {
     requests: AtomicU64,
     /// `None` unless the replica leads.
     mean: Mutex<Option<Mean>>,
+    by_slot: Mutex<BTreeMap<SlotId, u64>>,
+    size: Mutex<Option<StateSize>>,
+}
+
+#[derive(Clone, Copy)]
+struct StateSize {
+    slots: u32,
+    bytes: u64,
+    at: Instant,
 }
 
 #[derive(Clone, Copy)]
@@ -33,8 +51,39 @@ struct Mean {
 
 impl Load {
     /// Counts one request.
-    pub fn add(&self) {
-        self.requests.fetch_add(1, Ordering::Relaxed);
+    pub fn add(&self, slot: SlotId) {
+        let number = self.requests.fetch_add(1, Ordering::Relaxed);
+        if !number.is_multiple_of(SLOT_SAMPLE_STEP) {
+            return;
+        }
+        let mut by_slot = self.by_slot.lock();
+        if number.is_multiple_of(SLOT_SAMPLE_STEP * SLOT_SAMPLES_MAX) {
+            by_slot.values_mut().for_each(|count| *count /= 2);
+            by_slot.retain(|_, count| *count > 0);
+        }
+        *by_slot.entry(slot).or_default() += 1;
+    }
+
+    /// A sample of the recent requests for each slot.
+    pub fn by_slot(&self) -> BTreeMap<SlotId, u64> {
+        self.by_slot.lock().clone()
+    }
+
+    /// Updates the size of the state if it is old. After a split, the load is measured anew.
+    pub fn observe_size(&self, slots: u32, estimate: impl FnOnce() -> u64) {
+        let before = *self.size.lock();
+        let is_split = before.is_some_and(|known| known.slots != slots);
+        if is_split {
+            *self.lock() = None;
+        }
+        if is_split || before.is_none_or(|known| known.at.elapsed() >= SIZE_INTERVAL) {
+            let bytes = estimate();
+            *self.size.lock() = Some(StateSize { slots, bytes, at: Instant::now() });
+        }
+    }
+
+    pub fn state_bytes(&self) -> Option<u64> {
+        self.size.lock().map(|size| size.bytes)
     }
 
     /// Updates the average. Call it about once per second.
@@ -77,7 +126,7 @@ mod tests {
     async fn busy(load: &Load, seconds: u64, per_second: u64) {
         for _ in 0..2 * seconds {
             tokio::time::advance(Duration::from_millis(500)).await;
-            (0..per_second / 2).for_each(|_| load.add());
+            (0..per_second / 2).for_each(|_| load.add(SlotId(1)));
             load.observe(true);
         }
     }
@@ -85,7 +134,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn load_is_reported_after_a_short_sample_and_decays_slowly() {
         let load = Load::default();
-        (0..999).for_each(|_| load.add());
+        (0..999).for_each(|_| load.add(SlotId(1)));
         load.observe(true);
         busy(&load, 4, 100).await;
         assert_eq!(load.per_second(), None, "it has only just begun to lead");

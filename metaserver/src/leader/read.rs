@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use pando_engine::keys::slots::Slots;
 use pando_engine::kv::any::AnyView;
-use pando_engine::{Corrupt, IntentLocks, ReadError, View, read};
+use pando_engine::{Corrupt, IntentLocks, Kv, ReadError, View, read};
 use pando_segments::format;
 use pando_types::caller::Caller;
 use pando_types::fragments::{Cut, Fragments};
@@ -19,10 +19,15 @@ impl Leader {
     /// Answers a query about an inode of this shard.
     pub async fn read_live(&self, caller: &Caller, inode: InodeId, query: &Query) -> Result<Response, FsError> {
         debug_assert!(!matches!(query, Query::ReadCopies(_)), "live copies are read under their leases");
+        // The directory of a locked fragment may have taken its names already.
+        let is_merging = |locks: &IntentLocks| {
+            locks.is_inode_locked(inode)
+                && !read::is_unfragmented_directory(&self.replica.kv.view(), inode).unwrap_or(false)
+        };
         let is_locked = |locks: &IntentLocks| match query {
-            Query::Lookup(lookup) => locks.is_name_locked(inode, &lookup.name),
+            Query::Lookup(lookup) => locks.is_name_locked(inode, &lookup.name) || is_merging(locks),
             Query::GetAttr(_) | Query::ReadParent(_) => locks.is_inode_locked(inode),
-            Query::ReadDir(_) | Query::ReadNames(_) => locks.has_names_in(inode),
+            Query::ReadDir(_) | Query::ReadNames(_) => locks.has_names_in(inode) || is_merging(locks),
             // No cross-shard change affects these answers.
             Query::ReadContent(_) | Query::ReadLink(_) | Query::GetXattr(_) | Query::ListXattr(_) => false,
             Query::ReadProjectId(_) | Query::ReadLogged(_) | Query::ReadCopies(_) => false,
@@ -61,8 +66,12 @@ pub(super) fn run_query(
     let check_attr = |attr: &Attr| if attr.kind == FileKind::Directory { check_directory(attr.inode) } else { Ok(()) };
     Ok(match query {
         Query::Lookup(query) => {
-            check_directory(inode)?;
-            let located = read::lookup(view, slots, inode, &query.name)?;
+            let located = match check_directory(inode).and_then(|()| read::lookup(view, slots, inode, &query.name)) {
+                Err(ReadError::Refused(_)) if query.in_fragment && !read::is_fragment(view, inode)? => {
+                    Located::Fragmented(Fragments { parts: Vec::new(), moved: Cut::Start })
+                }
+                located => located?,
+            };
             if let Located::Inode(InodeRef::Here(attr)) = &located {
                 check_attr(attr)?;
             }

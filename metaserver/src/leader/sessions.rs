@@ -51,8 +51,10 @@ impl Leader {
 
     /// Registers a session that was opened at shard 0.
     pub(crate) async fn join_session(&self, session: SessionId) -> Result<(), FsError> {
-        self.replica.proposer.propose_own(Command::JoinSession { session }).await?;
-        self.clients.add_session(session);
+        // If it has ended here, the client learns that from its next request.
+        if self.replica.proposer.propose_own(Command::JoinSession { session }).await? == Reply::Done {
+            self.clients.add_session(session);
+        }
         Ok(())
     }
 
@@ -168,7 +170,8 @@ pub(crate) async fn expire(leader: Arc<Leader>, ttl: Duration) {
         if tick_start.elapsed() > EXPIRY_INTERVAL + STALL_MIN {
             leader.clients.renew_all();
         }
-        if !leader.is_active() {
+        // No client can renew its session in a frozen shard.
+        if !leader.is_active() || leader.replica.summary().frozen.is_some() {
             leader.clients.set_sessions(&[]);
             leader.open_files.clear();
             reloaded = None;

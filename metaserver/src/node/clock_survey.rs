@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use pando_types::request::{NodeClocks, ReadClocks};
+use pando_types::shard_map::ShardMap;
 use pando_types::{NodeId, Timestamp};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
@@ -20,6 +21,8 @@ use crate::cluster::clock::TimeReference;
 
 /// The time between two surveys.
 const INTERVAL: Duration = Duration::from_secs(2);
+/// Every node asks all others, so a larger cluster takes more time.
+const NODES_PER_INTERVAL: usize = 16;
 /// The time between two surveys until another node has answered. It is short because changes wait.
 const FIRST_INTERVAL: Duration = Duration::from_millis(100);
 /// A slower answer is too imprecise to be used.
@@ -39,6 +42,7 @@ pub(crate) async fn run(node: Arc<LocalNode>) {
     clock.set_reference(TimeReference::Unchecked);
     let (mut was_right, mut map) = (true, node.cluster.changes());
     loop {
+        let asked = node.cluster.map().map_or(0, |map| map.nodes.len());
         let survey = Survey::take(&node, ANSWER_TIMEOUT).await;
         if survey.clocks.len() > 1 {
             clock.set_reference(TimeReference::Cluster(survey.time(), survey.at));
@@ -52,8 +56,9 @@ pub(crate) async fn run(node: Arc<LocalNode>) {
         }
         sleep(FIRST_INTERVAL).await;
         if clock.cluster_time().is_some() {
-            // A new map may name new nodes.
-            let _ = timeout(INTERVAL, map.changed()).await;
+            let interval = INTERVAL * asked.div_ceil(NODES_PER_INTERVAL).max(1) as u32;
+            let has_other_nodes = |map: &Option<Arc<ShardMap>>| map.as_ref().map_or(0, |map| map.nodes.len()) != asked;
+            let _ = timeout(interval, map.wait_for(has_other_nodes)).await;
         }
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Invariant: every call ends within its timeout.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime};
@@ -34,11 +34,23 @@ pub(crate) struct PeerClient {
     leaders: DashMap<ShardId, NodeId>,
     /// Rotates the replica with which the search for a leader starts.
     turn: AtomicUsize,
+    /// The nodes that have failed to answer for a shard since the last survey.
+    suspects: parking_lot::Mutex<BTreeSet<NodeId>>,
 }
 
 impl PeerClient {
     pub fn new(cluster: Arc<Cluster>, transport: Arc<dyn Transport>) -> PeerClient {
-        PeerClient { cluster, transport, leaders: DashMap::new(), turn: AtomicUsize::new(0) }
+        PeerClient {
+            cluster,
+            transport,
+            leaders: DashMap::new(),
+            turn: AtomicUsize::new(0),
+            suspects: Default::default(),
+        }
+    }
+
+    pub fn take_suspects(&self) -> BTreeSet<NodeId> {
+        std::mem::take(&mut self.suspects.lock())
     }
 
     /// When this node's certificate expires, if it has one.
@@ -99,8 +111,8 @@ impl PeerClient {
         let mut message =
             RequestMessage { cluster, level: self.cluster.level.present(), ..RequestMessage::unrouted(request) };
         message.incarnation = self.cluster.incarnation().unwrap_or_default();
-        // A session is renewed only for a sender that has the current map.
-        if let Request::File(FileRequest::KeepAlive(_)) = message.request
+        // These are answered only for a sender that has the current map.
+        if let Request::File(FileRequest::KeepAlive(_)) | Request::Read(_) = message.request
             && let Ok(map) = self.cluster.map()
         {
             message.epoch = map.epoch;
@@ -122,7 +134,11 @@ impl PeerClient {
         while let Some(node) = next.pop() {
             let Some(address) = self.cluster.address_of(node).filter(|_| asked.insert(node)) else { continue };
             self.leaders.remove(&shard);
-            match Wait::OtherShard.during(self.send(&address, request.clone())).await {
+            let sent = Wait::OtherShard.during(self.send(&address, request.clone())).await;
+            if !sent.as_ref().is_ok_and(|answer| answer.result.is_ok()) {
+                self.suspects.lock().extend(&of_map.replicas);
+            }
+            match sent {
                 Ok(answer) => match answer.result {
                     Err(FsError { kind: ErrorKind::Redirect(map), .. }) => {
                         next.extend(map.shard(shard).and_then(|shard| shard.leader));

@@ -7,15 +7,15 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use pando_types::project::Amount;
-use pando_types::{InodeId, MapEpoch, ProjectId, ShardId};
+use pando_types::{InodeId, ProjectId, ShardId};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 #[derive(Default)]
 pub(crate) struct ProjectMemory {
-    /// Held while the table is changed or sent. The version and map with which it was last sent.
-    pub sent: tokio::sync::Mutex<Option<(u64, MapEpoch)>>,
+    /// Held while the table is changed or sent. The version that each shard has confirmed.
+    pub sent: tokio::sync::Mutex<BTreeMap<ShardId, u64>>,
     /// For each quota, a lock that is held during a round, and the last round's result.
     pub rounds: Mutex<HashMap<ProjectId, Arc<tokio::sync::Mutex<Option<RoundResult>>>>>,
     pub round_count: AtomicU64,

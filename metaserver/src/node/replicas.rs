@@ -22,6 +22,8 @@ use crate::leader::Leader;
 use crate::replica::{self, Replica, ReplicaError, StartedReplica};
 use crate::tasks::Tasks;
 
+pub(crate) mod retired;
+
 /// The pause between two attempts to start the replica of a newly split shard.
 const SPLIT_RETRY: Duration = Duration::from_millis(500);
 /// How long pending proposals may take when the server stops.
@@ -99,6 +101,11 @@ impl LocalNode {
     /// slots. For `voter`, see [`Host::join`].
     pub async fn add_replica(&self, id: ShardId, slots: Slots, voter: Option<RaftId>) -> Result<RaftId, FsError> {
         let _guard = self.running.changing.lock().await;
+        // A stopped source of a merge may still own these slots.
+        let recorded = self.host.recorded().map_err(|e| unavailable(&e))?;
+        if self.cluster.map().is_ok_and(|map| recorded.iter().chain([&id]).any(|shard| map.is_retired(*shard))) {
+            return Err(FsError::unavailable("this node is finishing a merge"));
+        }
         // Start split shards first, so that their state is not erased as a leftover below.
         self.start_split_shards_locked().await.map_err(|e| unavailable(&e))?;
         if self.replica(id).is_none() && !self.host.recorded().map_err(|e| unavailable(&e))?.contains(&id) {
@@ -181,6 +188,11 @@ impl LocalNode {
         let _guard = self.running.changing.lock().await;
         if self.replica(id).is_some_and(|replica| replica.is_member(members_at)) {
             return Err(FsError::unavailable("this node is a member by a later entry of the log"));
+        }
+        if let Some(epoch) = self.replica(id).and_then(|replica| replica.summary().frozen)
+            && !self.cluster.map().is_ok_and(|map| map.epoch > epoch && map.shard(id).is_some())
+        {
+            return Err(FsError::unavailable("a merge may need this replica"));
         }
         self.cluster.level.allow_new_logs()?;
         if self.stop_tasks(id, REMOVED_GRACE).await {

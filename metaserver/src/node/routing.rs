@@ -22,11 +22,17 @@ impl LocalNode {
     /// The shard's leader, if it is on this node. Otherwise fails with a redirect, which
     /// [`LocalNode::complete_redirect`] prepares for its receiver.
     pub fn leader(&self, shard: ShardId) -> Result<Arc<Leader>, FsError> {
+        if self.is_down(shard) {
+            return Err(FsError::shard_down(shard));
+        }
         let local = match self.running.find(shard, Arc::clone) {
             Some(leader) if leader.is_active() => return Ok(leader),
             follower => follower,
         };
         let map = self.cluster.map()?;
+        if map.is_retired(shard) {
+            return Err(redirect(self.hinted_map()?));
+        }
         let hint = match local {
             Some(follower) => follower.replica.group.leader().filter(|leader| *leader != self.id()),
             None => map.shard(shard).and_then(|shard| shard.leader.or(shard.replicas.first().copied())),
@@ -64,7 +70,7 @@ impl LocalNode {
 
     /// The leader of an inode's shard. Counts the request towards that shard's load.
     pub fn route(&self, epoch: MapEpoch, inode: InodeId) -> Result<Arc<Leader>, FsError> {
-        self.leader_of(epoch, inode).inspect(|leader| leader.load.add())
+        self.leader_of(epoch, inode).inspect(|leader| leader.load.add(inode.slot()))
     }
 
     /// Like [`LocalNode::route`], without counting a request.
@@ -132,13 +138,10 @@ impl LocalNode {
     /// The map, with the leaders that this node's replicas know, and those of its last pings.
     pub fn hinted_map(&self) -> Result<ShardMap, FsError> {
         let mut map = ShardMap::clone(&*self.cluster.map()?);
-        // Only a node that leads a shard pings the others.
-        if !self.leaders().is_empty() {
-            let loads = self.loads.borrow().clone();
-            for shard in &mut map.shards {
-                shard.leader =
-                    loads.get(&shard.id).map(|(leader, _)| *leader).filter(|leader| shard.replicas.contains(leader));
-            }
+        let health = self.health();
+        for shard in &mut map.shards {
+            let leader = health.leader(shard.id).and_then(|status| status.leader);
+            shard.leader = leader.filter(|leader| shard.replicas.contains(leader));
         }
         Ok(self.replicas().iter().fold(map, |map, replica| map.led_by(replica.shard, replica.group.leader())))
     }
@@ -155,6 +158,9 @@ impl LocalNode {
 
     /// Sends a request to a shard's leader on another node. A local replica supplies the hint.
     pub async fn ask_shard<R: Ask>(&self, shard: ShardId, request: R) -> Result<R::Answer, FsError> {
+        if self.is_down(shard) {
+            return Err(FsError::shard_down(shard));
+        }
         let hint = self.replica(shard).and_then(|replica| replica.group.leader()).filter(|node| *node != self.id());
         self.peers.ask_shard(shard, hint, request).await
     }

@@ -7,10 +7,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::join_all;
 use pando_engine::read;
-use pando_types::request::ReadShardMap;
+use pando_types::request::{AnnounceMap, ReadShardMap};
 use pando_types::shard_map::ShardMap;
-use pando_types::{Command, Errno, ErrorKind, FsError, MapEpoch, NodeId, Reply, ShardId};
+use pando_types::{Command, Errno, ErrorKind, FeatureLevel, FsError, MapEpoch, NodeId, Reply, ShardId};
+use tokio::task::JoinSet;
 
 use crate::node::LocalNode;
 use crate::replica::Replica;
@@ -70,21 +72,54 @@ pub(crate) async fn keep_current(node: Arc<LocalNode>, seeds: Vec<String>) {
     loop {
         let pause = if node.cluster.map().is_ok() { FETCH_INTERVAL } else { FIRST_FETCH_INTERVAL };
         let _ = tokio::time::timeout(pause, node.cluster.map_outdated.notified()).await;
-        if node.replica(ShardId(0)).is_some_and(|root| root.group.is_voter()) {
+        // A voter that was replaced while it was down does not know that yet.
+        if node.replica(ShardId(0)).is_some_and(|root| root.group.is_voter()) && !is_replaced(&node) {
             continue;
         }
         let mut others = others(&node);
         others.extend(seeds.iter().filter(|seed| !others.contains(seed)).cloned().collect::<Vec<_>>());
         let Some(address) = others.get(turn % others.len().max(1)) else { continue };
         turn += 1;
-        if let Ok(map) = node.peers.ask_at(address, ReadShardMap).await
+        if let Ok(mut map) = node.peers.ask_at(address, ReadShardMap).await
             && map.cluster == node.cluster.tag
         {
             // Remove the leader hints, which would become stale here.
-            let ids: Vec<ShardId> = map.shards.iter().map(|shard| shard.id).collect();
-            node.cluster.adopt(ids.into_iter().fold(map, |map, id| map.led_by(id, None)));
+            map.shards.iter_mut().for_each(|shard| shard.leader = None);
+            node.cluster.adopt(map);
         }
     }
+}
+
+fn is_replaced(node: &LocalNode) -> bool {
+    node.health().leader(ShardId(0)).is_some_and(|leader| !leader.voters.contains(&node.id()))
+}
+
+/// Sends each new map to all nodes while this one leads shard 0, because splits and merges wait for
+/// it. Runs until it is dropped.
+pub(crate) async fn announce(node: Arc<LocalNode>) {
+    let mut changes = node.cluster.changes();
+    // A silent node must not delay the next map.
+    let mut sending = JoinSet::new();
+    while changes.changed().await.is_ok() {
+        while sending.try_join_next().is_some() {}
+        let is_source = node.leader(ShardId(0)).is_ok() && node.cluster.level.present() >= FeatureLevel::ELASTICITY;
+        let (true, Ok(map)) = (is_source, node.cluster.map()) else { continue };
+        let peers = node.peers.clone();
+        sending.spawn(async move {
+            let others = map.nodes.iter().filter(|other| !map.shards[0].replicas.contains(&other.id));
+            let request = AnnounceMap { map: Box::new(ShardMap::clone(&map)) };
+            join_all(others.map(|other| peers.ask(other.id, request.clone()))).await;
+        });
+    }
+}
+
+/// Answers an [`AnnounceMap`].
+pub(crate) fn accept(node: &LocalNode, map: ShardMap) -> Result<(), FsError> {
+    if map.cluster != node.cluster.tag || map.validate().is_err() {
+        return Err(FsError::user(Errno::EINVAL));
+    }
+    node.cluster.adopt(map);
+    Ok(())
 }
 
 /// The other nodes' addresses. A restarted node without a map takes them from its Raft groups.

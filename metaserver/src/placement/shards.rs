@@ -3,20 +3,20 @@
 //! Not here: applying a changed map (`mover.rs`).
 
 use pando_types::limits::SHARDS_MAX;
-use pando_types::request::{ChooseHalf, TransferShard};
+use pando_types::request::{ChooseHalf, SplitGoal, TransferShard};
 use pando_types::shard_map::ShardMap;
 use pando_types::{Errno, FsError, NodeId, ShardId, SlotId};
 use tracing::info;
 
 use super::map::{change_map, refused};
-use super::slots::SPREAD_LAST;
-use super::voters;
+use super::{cut, voters};
 use crate::node::LocalNode;
 
 /// Hands leadership of a shard to another node.
 pub(crate) async fn transfer(node: &LocalNode, shard: ShardId, to: NodeId) -> Result<(), FsError> {
     let replica = match node.leading_replica(shard) {
         Ok(replica) => replica,
+        Err(_) if node.cluster.map()?.is_retired(shard) => return Err(unknown_shard(shard)),
         Err(error) if shard == ShardId(0) || node.cluster.map()?.shard(shard).is_none() => return Err(error),
         // The leader of shard 0 forwards the request to this shard's leader.
         Err(_) => {
@@ -44,10 +44,7 @@ pub(crate) async fn split(node: &LocalNode, shard: ShardId) -> Result<ShardMap, 
     if node.cluster.map()?.shard(shard).is_none() {
         return Err(unknown_shard(shard));
     }
-    let slots = match node.leading_replica(shard) {
-        Ok(_) => choose_half(node, shard).await?,
-        Err(_) => node.ask_shard(shard, ChooseHalf { shard }).await?,
-    };
+    let slots = ask_for_half(node, shard, SplitGoal::Spread).await?;
     let map = change_map(node, &root, |map| {
         let cannot_split = || refused(Errno::EINVAL, &format!("shard {shard} has no slots that can be split off"));
         if map.shards.len() >= SHARDS_MAX {
@@ -60,10 +57,28 @@ pub(crate) async fn split(node: &LocalNode, shard: ShardId) -> Result<ShardMap, 
     Ok(map)
 }
 
-pub(crate) async fn choose_half(node: &LocalNode, shard: ShardId) -> Result<Vec<(SlotId, SlotId)>, FsError> {
-    let replica = node.leading_replica(shard)?;
-    let half = replica.read(|view| pando_engine::read::upper_half_slots(view, shard, SPREAD_LAST)).await?;
-    Ok(half.runs().to_vec())
+pub(super) async fn ask_for_half(
+    node: &LocalNode,
+    shard: ShardId,
+    goal: SplitGoal,
+) -> Result<Vec<(SlotId, SlotId)>, FsError> {
+    match node.leader(shard) {
+        Ok(_) => choose_half(node, ChooseHalf { shard, goal }).await,
+        Err(_) => node.ask_shard(shard, ChooseHalf { shard, goal }).await,
+    }
+}
+
+pub(crate) async fn choose_half(node: &LocalNode, request: ChooseHalf) -> Result<Vec<(SlotId, SlotId)>, FsError> {
+    let leader = node.leader(request.shard)?;
+    // The split would wait for these changes, and the files of the new shard would wait for it.
+    let locks = &leader.replica.summary().locks;
+    let awaited = locks.intents().map(|intent| intent.shard).find(|shard| node.is_down(*shard));
+    let is_sending = locks.moving().next().is_some() || locks.decided().next().is_some();
+    if let Some(down) = awaited.or(node.health().down.first().copied().filter(|_| is_sending)) {
+        return Err(FsError::shard_down(down));
+    }
+    let usages = leader.replica.read(|view| pando_engine::read::slot_usages(view, request.shard)).await?;
+    Ok(cut::upper_half(&leader.replica.summary().slots, request.goal, &usages, leader.load.by_slot()).runs().to_vec())
 }
 
 /// Assigns a replica to another node in the map. The shard's leader then moves it.
@@ -94,7 +109,7 @@ pub(crate) async fn move_replica(node: &LocalNode, shard: ShardId, from: NodeId,
     Ok(())
 }
 
-fn unknown_shard(shard: ShardId) -> FsError {
+pub(super) fn unknown_shard(shard: ShardId) -> FsError {
     refused(Errno::ENOENT, &format!("there is no shard {shard}; see `pando shard list`"))
 }
 

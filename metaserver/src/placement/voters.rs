@@ -1,9 +1,9 @@
 //! Makes a group's voters match the shard map, and rebuilds voters that have lost their log.
 //!
-//! Runs on the shard's leader. Not here: changing the map (`mover.rs`), Raft ids (`pando_raft`).
+//! Runs on the shard's leader. Not here: changing the map (`coordinator.rs`), and Raft ids.
 //! Invariant: voters change only to a set of which a majority has just answered.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use pando_raft::RaftError;
@@ -16,13 +16,11 @@ use tracing::{info, warn};
 use super::map::newest_map;
 use super::mover::log_failure;
 use crate::node::LocalNode;
+use crate::node::health::LiveNodes;
 use crate::replica::Replica;
 
 /// The timeout of one step. The map and the nodes are then read again, while new replicas catch up.
 const STEP_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// The nodes that answer, with their replicas.
-pub(super) type LiveNodes = BTreeMap<NodeId, Vec<ReplicaStatus>>;
 
 /// The replica of `shard` in `held`, if it lists its own node as a voter.
 pub(crate) fn voting(held: &[ReplicaStatus], node: NodeId, shard: ShardId) -> Option<&ReplicaStatus> {

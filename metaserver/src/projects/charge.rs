@@ -104,9 +104,10 @@ fn later(detail: String) -> FsError {
 
 async fn ask_allowance(node: &LocalNode, shard: ShardId, shortage: Shortage) -> Result<Option<Amount>, FsError> {
     let request = AskAllowance { shard, shortage };
-    match node.leader(ShardId(0)) {
+    let home = escrow::home(node, shortage.project)?;
+    match node.leader(home) {
         Ok(_) => escrow::ask(node, request).await.map_err(not_a_redirect),
-        Err(_) => node.ask_shard(ShardId(0), request).await,
+        Err(_) => node.ask_shard(home, request).await,
     }
 }
 
@@ -135,7 +136,7 @@ async fn finish_moves(node: &LocalNode, directories: Vec<InodeId>) {
     }
 }
 
-/// The client has reached the right leader, even if this node has just lost shard 0.
+/// The client has reached the right leader, even if this node has just lost the other shard.
 fn not_a_redirect(error: FsError) -> FsError {
     if matches!(error.kind, ErrorKind::Redirect(_)) { FsError::unavailable(error.detail) } else { error }
 }

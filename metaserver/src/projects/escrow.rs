@@ -1,23 +1,35 @@
-//! Shares a quota out among the shards. Runs on the leader of shard 0.
+//! Shares a quota out among the shards. Runs on the leader of the quota's home shard.
 //!
 //! A round takes back every shard's allowance, adds up the usage, and hands out all that is free.
 //! Not here: spending allowances (engine).
-//! Invariants: a round grants nothing before every shard has answered its recall. A shard is told
-//! that a quota is too small only after unused inodes and ids were freed.
+//! Invariants: only a shard in the reach of the tree gets an allowance, and a round grants nothing
+//! before all of those have answered its recall. A shard is told that a quota is too small only
+//! after unused inodes and ids were freed.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
 use futures::future::{join_all, try_join_all};
 use pando_types::project::{Amount, Round, Shortage, Tally};
-use pando_types::request::{AskAllowance, ChangeAllowance};
-use pando_types::{Command, FsError, ProjectId, Reply, ShardId};
+use pando_types::reach::SlotLink;
+use pando_types::request::{AskAllowance, ChangeAllowance, SettleMoves};
+use pando_types::shard_map::ShardMap;
+use pando_types::{Command, FeatureLevel, FsError, ProjectId, Reply, ShardId, SlotId};
 use tokio::time::Instant;
 
-use super::{moves, table, unused};
+use super::{moves, table, unused, usage};
 use crate::node::LocalNode;
 use crate::node::peers::ASK_TIMEOUT;
 use crate::node::project_memory::RoundResult;
+use crate::node::reach::ShardChoice;
+
+/// The shard that runs the rounds of a quota: the one with its directory.
+pub(super) fn home(node: &LocalNode, project: ProjectId) -> Result<ShardId, FsError> {
+    if node.cluster.level.present() < FeatureLevel::REACH {
+        return Ok(ShardId(0));
+    }
+    node.shard_of(project.directory().slot())
+}
 
 /// Raises a shard's allowance. Returns what is left of the quota if that is less than the shard
 /// needs, and `None` if the shard should just try again.
@@ -28,9 +40,7 @@ pub(crate) async fn ask(node: &LocalNode, request: AskAllowance) -> Result<Optio
         return Ok(None);
     }
     let lacks_inodes = |round: &RoundResult| most.inodes > round.free.inodes && round.reserved > 0;
-    if !moves::settle_others(node, project, ProjectId::NONE).await?
-        || !unused::free_everywhere(node, project, lacks_inodes(&first)).await?
-    {
+    if !settle_moves(node, project).await? || !unused::free_everywhere(node, project, lacks_inodes(&first)).await? {
         return Ok(None);
     }
     let second = share_out(node, &request).await?;
@@ -49,32 +59,100 @@ async fn share_out(node: &LocalNode, request: &AskAllowance) -> Result<Option<Ro
             return Ok(last.clone());
         }
     }
-    *last = run_round(node, *shard, shortage).await?;
+    *last = run_round(node, request).await?;
     Ok(last.clone())
 }
 
-async fn run_round(node: &LocalNode, asker: ShardId, shortage: &Shortage) -> Result<Option<RoundResult>, FsError> {
-    let (began, project) = (Instant::now(), shortage.project);
-    let term = node.leading_replica(ShardId(0))?.group.term();
-    let (table, map) = table::current(node).await?;
+/// Only a quota that pays for a moving tree needs shard 0 for this.
+async fn settle_moves(node: &LocalNode, payer: ProjectId) -> Result<bool, FsError> {
+    if node.leader(ShardId(0)).is_ok() {
+        return moves::settle_others(node, payer, ProjectId::NONE).await;
+    }
+    let table = node.cluster.tenants.table();
+    if !table.rows.iter().any(|(id, row)| row.moving.is_some() && table.payers(*id).contains(&payer)) {
+        return Ok(true);
+    }
+    node.ask_shard(ShardId(0), SettleMoves { payer }).await
+}
+
+/// Ends a round whose shards have different tables. Shard 0 is sending the newest.
+async fn await_table(node: &LocalNode) -> Result<Option<RoundResult>, FsError> {
+    if node.leader(ShardId(0)).is_ok() {
+        table::spread(node).await?;
+    }
+    Ok(None)
+}
+
+/// Puts shards into the reach of a project, although it may have no inode there.
+pub(super) async fn extend_reach(
+    node: &LocalNode,
+    map: &ShardMap,
+    project: ProjectId,
+    shards: &[ShardId],
+) -> Result<(), FsError> {
+    let first_slots = shards.iter().filter_map(|shard| map.slots_of(*shard).first().map(|(first, _)| *first));
+    let links = first_slots.map(|slot| SlotLink { slot, has_directories: false }).collect();
+    let command = Command::LinkSlots { slot: project.directory().slot(), links };
+    match node.leading_replica(home(node, project)?)?.proposer.propose_own(command).await? {
+        Reply::Done => Ok(()),
+        _ => Err(FsError::unavailable("the directory of the quota is moving to another shard")),
+    }
+}
+
+/// The shards that may get an allowance. The asker is outside the reach if it moves a file into
+/// the tree.
+async fn receivers(
+    node: &LocalNode,
+    map: &ShardMap,
+    request: &AskAllowance,
+    roots: &[SlotId],
+) -> Result<Vec<ShardId>, FsError> {
+    if node.cluster.level.present() < FeatureLevel::REACH {
+        return Ok(map.shards.iter().map(|shard| shard.id).collect());
+    }
+    let mut shards = node.reach(roots).await?.map(|reach| reach.shards(map)).unwrap_or_default();
+    if shards.insert(request.shard) {
+        extend_reach(node, map, request.shortage.project, &[request.shard]).await?;
+    }
+    Ok(shards.into_iter().collect())
+}
+
+pub(super) async fn run_round(node: &LocalNode, request: &AskAllowance) -> Result<Option<RoundResult>, FsError> {
+    let began = Instant::now();
+    let Shortage { project, most, .. } = request.shortage;
+    let home = node.leading_replica(home(node, project)?)?;
+    // A directory only ever moves to a shard with a higher id.
+    let term = (u64::from(home.shard.0) << 32) + home.group.term();
+    home.fence().await?;
+    let table = home.summary().projects.clone();
+    let map = node.cluster.map()?;
     let Some((epoch, limit)) = table.get(project).and_then(|row| Some((row.epoch, row.quota.in_force()?))) else {
-        // The asking shard has an older table.
-        return table::spread(node).await.map(|_| None);
+        return await_table(node).await;
     };
+    let roots = usage::roots(&table, &[project]);
+    // Before the recalls, so that any later round finds these shards in the reach.
+    let shards = Box::pin(receivers(node, &map, request, &roots)).await?;
+    let ShardChoice { asked, skipped } = node.choose_shards(&map);
+    if let Some(down) = skipped.iter().find(|down| shards.contains(down)) {
+        return Err(FsError::shard_down(*down));
+    }
     let number = node.projects.round_count.fetch_add(1, Ordering::Relaxed) + 1;
     let round = Round { epoch, term, node: node.id(), number };
-    let shards: Vec<ShardId> = map.shards.iter().map(|shard| shard.id).collect();
-    let change = |shard: ShardId, grant| send(node, ChangeAllowance { shard, project, round, grant });
+    let change = |shard: ShardId, grant| {
+        send(node, ChangeAllowance { shard, project, round, grant, slot_count: asked.get(&shard).copied() })
+    };
 
     let mut sum = Tally::default();
-    for reply in try_join_all(shards.iter().map(|shard| change(*shard, None))).await? {
+    for reply in try_join_all(asked.keys().map(|shard| change(*shard, None))).await? {
         match reply {
             Reply::Tally(tally) => sum.add_usage(&tally),
-            _ => return table::spread(node).await.map(|_| None),
+            _ => return await_table(node).await,
         }
     }
+    // After the recalls, so that this finds the receivers of all earlier rounds.
+    node.require_outside(&map, &skipped, &roots).await?;
     let free = limit - sum.charged();
-    let granted = divide(free, &shards, asker, shortage.most);
+    let granted = divide(free, &shards, request.shard, most);
     debug_assert!(
         granted.values().try_fold(free, |left, amount| amount.fits_in(left).then(|| left - *amount)).is_some(),
         "a round grants no more than is free"
@@ -104,13 +182,16 @@ async fn send(node: &LocalNode, request: ChangeAllowance) -> Result<Reply, FsErr
 
 /// Answers a [`ChangeAllowance`] at the shard's leader.
 pub(crate) async fn change(node: &LocalNode, request: ChangeAllowance) -> Result<Reply, FsError> {
-    let ChangeAllowance { shard, project, round, grant } = request;
+    let ChangeAllowance { shard, project, round, grant, slot_count } = request;
+    let replica = node.leading_replica(shard)?;
+    replica.require_slot_count(slot_count)?;
     let command = match grant {
         None => Command::RecallAllowance { project, round },
         Some(allowance) => Command::GrantAllowance { project, round, allowance },
     };
     // A replica that has lost leadership without noticing would get no reply.
-    let proposed = tokio::time::timeout(ASK_TIMEOUT, node.leading_replica(shard)?.proposer.propose_own(command)).await;
+    let proposed = tokio::time::timeout(ASK_TIMEOUT, replica.proposer.propose_own(command)).await;
+    replica.require_slot_count(slot_count)?;
     proposed
         .unwrap_or_else(|_| Err(FsError::unavailable(format!("shard {shard} does not accept changes at the moment"))))
 }

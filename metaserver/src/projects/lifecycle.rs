@@ -37,6 +37,7 @@ pub(crate) async fn run(node: Arc<LocalNode>) {
         if timeout(pause, node.projects.table_changed.notified()).await.is_ok() {
             pause = PAUSE_FIRST;
         }
+        escrow::forget(&node, |id| node.cluster.tenants.with_table(|table| table.get(id).is_some()));
         let Ok(root) = node.leading_replica(ShardId(0)) else {
             (progress, pause) = (None, PAUSE_MAX);
             continue;
@@ -55,7 +56,6 @@ pub(crate) async fn run(node: Arc<LocalNode>) {
 
 async fn advance_all(node: &LocalNode, progress: &mut Progress) -> Result<(), FsError> {
     let table = table::spread(node).await?;
-    escrow::forget(node, |id| table.get(id).is_some());
     progress.marked.retain(|(id, epoch)| table.get(*id).is_some_and(|row| row.epoch == *epoch));
     if table.is_empty() {
         return Ok(());

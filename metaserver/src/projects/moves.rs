@@ -172,7 +172,7 @@ fn forget_request(node: &LocalNode, id: ProjectId) {
 
 /// Ends the moves, except that of `own`, for which `payer` pays although their renames are done.
 /// Returns false while it pays for a move that may yet be refused.
-pub(super) async fn settle_others(node: &LocalNode, payer: ProjectId, own: ProjectId) -> Result<bool, FsError> {
+pub(crate) async fn settle_others(node: &LocalNode, payer: ProjectId, own: ProjectId) -> Result<bool, FsError> {
     let (table, mut is_settled) = (table::current(node).await?.0, true);
     for (id, row) in table.rows.iter().filter(|(id, _)| ![own, payer].contains(id)) {
         match row.moving.filter(|_| table.payers(*id).contains(&payer)) {

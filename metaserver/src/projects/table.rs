@@ -3,14 +3,15 @@
 //! Invariant: every shard has one version before the next is made. So each shard takes part in
 //! every step of a project's life, in order.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use futures::future::try_join_all;
+use futures::future::join_all;
 use pando_engine::read;
 use pando_types::limits::PROJECT_DEPTH_MAX;
 use pando_types::project::Project;
 use pando_types::shard_map::ShardMap;
-use pando_types::{Command, Errno, FeatureLevel, FsError, MapEpoch, ProjectId, Projects, Reply, ShardId};
+use pando_types::{Command, Errno, FeatureLevel, FsError, ProjectId, Projects, Reply, ShardId};
 
 use crate::node::LocalNode;
 use crate::placement::map::refused;
@@ -41,6 +42,10 @@ pub(crate) async fn edit(
         return Err(refused(Errno::EOPNOTSUPP, &FeatureLevel::PROJECTS.needed_for("this setting", level)));
     }
     check_depth(&new)?;
+    // A version that only some shards have would stop the rounds of the quotas that it changes.
+    if let Some(down) = node.choose_shards(&map).skipped.first() {
+        return Err(FsError::shard_down(*down));
+    }
     // Several edits make one version.
     new.version = old.version + 1;
     new.rows.values_mut().for_each(|row| row.epoch = row.epoch.min(new.version));
@@ -81,16 +86,18 @@ async fn send(
     node: &LocalNode,
     table: &Projects,
     map: &ShardMap,
-    sent: &mut Option<(u64, MapEpoch)>,
+    sent: &mut BTreeMap<ShardId, u64>,
 ) -> Result<(), FsError> {
-    if table.version == 0 || *sent == Some((table.version, map.epoch)) {
+    if table.version == 0 {
         return Ok(());
     }
     let others = map.shards.iter().filter(|shard| shard.id != ShardId(0));
-    try_join_all(others.map(|shard| node.propose_part(shard.id, Command::SetProjects(Box::new(table.clone())))))
-        .await?;
-    *sent = Some((table.version, map.epoch));
-    Ok(())
+    let missing = Vec::from_iter(others.map(|shard| shard.id).filter(|id| sent.get(id) != Some(&table.version)));
+    let sends = missing.iter().map(|shard| node.propose_part(*shard, Command::SetProjects(Box::new(table.clone()))));
+    let results = join_all(sends).await;
+    sent.retain(|shard, _| map.shard(*shard).is_some());
+    sent.extend(missing.iter().zip(&results).filter(|(_, result)| result.is_ok()).map(|(id, _)| (*id, table.version)));
+    results.into_iter().try_for_each(|result| result.map(drop))
 }
 
 /// ELOOP if projects are nested too deeply, or in a circle.

@@ -26,14 +26,15 @@ const DELEGATIONS_MAX: usize = 1024;
 const TREES_PER_SLOT_MAX: usize = 16;
 const PURGE_PAUSE: Duration = Duration::from_millis(20);
 
-/// Returns whether every shard has finished.
+/// Returns whether every shard that is up has finished. The next sum finds out whether the project
+/// needs another.
 pub(super) async fn free_everywhere(node: &LocalNode, project: ProjectId, reservations: bool) -> Result<bool, FsError> {
-    let map = node.cluster.map()?;
-    let asked = map.shards.iter().map(|shard| async {
-        let request = FreeUnused { shard: shard.id, project, reservations };
-        match node.leader(shard.id) {
+    let shards = node.choose_shards(&*node.cluster.map()?).asked.into_keys();
+    let asked = shards.map(|shard| async move {
+        let request = FreeUnused { shard, project, reservations };
+        match node.leader(shard) {
             Ok(_) => free(node, request).await,
-            Err(_) => node.ask_shard(shard.id, request).await,
+            Err(_) => node.ask_shard(shard, request).await,
         }
     });
     Ok(try_join_all(asked).await?.into_iter().all(|is_done| is_done))

@@ -21,6 +21,10 @@ pub(super) fn is_change(entry: &LogEntry) -> bool {
                 | ForgetSegments { .. }
                 | Forget { .. }
                 | PrepareDigest
+                | Freeze { .. }
+                | Thaw { .. }
+                | SweepSessions { .. }
+                | LinkSlots { .. }
                 | OpenSession
                 | OpenTenantSession { .. }
                 | ReopenSession { .. }

@@ -126,6 +126,7 @@ impl StateMachine {
         let (slots, locks, snapshots) = (self.engine.slots(), self.engine.locks(), self.engine.snapshots());
         self.summary.send_if_modified(|published| {
             let changed = published.slots != *slots
+                || published.frozen != self.engine.frozen()
                 || !Arc::ptr_eq(&published.locks, locks)
                 || !Arc::ptr_eq(&published.snapshots, snapshots)
                 || !Arc::ptr_eq(&published.projects, self.engine.projects());
@@ -136,6 +137,7 @@ impl StateMachine {
                     locks,
                     snapshots,
                     projects: self.engine.projects().clone(),
+                    frozen: self.engine.frozen(),
                     images: published.images,
                 });
             }

@@ -127,6 +127,7 @@ impl Proposer {
             mpsc::error::TrySendError::Closed(_) => FsError::unavailable("the server is stopping"),
         })?;
         match Wait::Log.during(Deadline::after(REPLY_TIMEOUT).run(reply)).await {
+            Some(Ok(Ok(Reply::Frozen))) => Err(frozen()),
             Some(Ok(reply)) => reply,
             Some(Err(_)) => Err(FsError::unavailable("the server is stopping")),
             None => Err(FsError::unavailable("the change was not committed in time")),
@@ -159,6 +160,10 @@ fn empty_entry(clock: &Clock, level: FeatureLevel) -> LogEntry {
 pub(crate) fn queue_full() -> FsError {
     let detail = "too many changes wait for the log".into();
     FsError { kind: ErrorKind::Throttled(THROTTLE_MS), errno: Errno::EBUSY, detail }
+}
+
+pub(super) fn frozen() -> FsError {
+    FsError::unavailable("the shard of these files is being merged")
 }
 
 async fn serve(log: impl Log, clock: Clock, level: Arc<NodeLevel>, mut arrivals: mpsc::Receiver<QueuedCommand>) {

@@ -30,7 +30,9 @@ impl Replica {
     /// caller's task, so the read must be short.
     pub(crate) async fn read<T>(&self, read: impl FnOnce(&AnyView<'_>) -> Result<T, ReadError>) -> Result<T, FsError> {
         self.fence().await?;
-        read(&self.kv.view()).map_err(|e| self.read_error(e))
+        let view = self.kv.view();
+        self.refuse_frozen()?;
+        read(&view).map_err(|e| self.read_error(e))
     }
 
     /// Reads from a slot of the shard. First waits while `is_locked` finds an intent lock, because
@@ -87,6 +89,7 @@ impl Replica {
         self.fence().await?;
         let kv = self.kv.clone();
         let result = tokio::task::spawn_blocking(move || read(&kv.view())).await;
+        self.refuse_frozen()?;
         result.map_err(|_| FsError::bug("a long read failed"))?.map_err(|e| self.read_error(e))
     }
 
@@ -115,7 +118,13 @@ impl Replica {
             ProposeError::NotLeader { .. } | ProposeError::Unavailable(_) | ProposeError::Fatal(_) => {
                 FsError::unavailable(failure.to_string())
             }
-        })
+        })?;
+        self.refuse_frozen()
+    }
+
+    /// The merged shard may have begun on other nodes, and deletes this shard's records here.
+    fn refuse_frozen(&self) -> Result<(), FsError> {
+        if self.summary.borrow().frozen.is_some() { Err(super::propose::frozen()) } else { Ok(()) }
     }
 
     /// Converts the error of a read, and logs it if it indicates damage.

@@ -22,7 +22,9 @@ pub(super) async fn watch(node: Arc<LocalNode>, leaderless: Arc<AtomicUsize>) {
     let mut failed_rounds = 0;
     loop {
         tokio::time::sleep(INTERVAL).await;
-        let ids: Vec<_> = node.replicas().iter().map(|replica| replica.shard).collect();
+        // A replica sleeps only while its leader has a majority.
+        let awake = node.replicas().into_iter().filter(|replica| !replica.group.is_asleep());
+        let ids: Vec<_> = awake.map(|replica| replica.shard).collect();
         let reads = join_all(ids.into_iter().map(|id| tokio::time::timeout(INTERVAL, node.totals(id)))).await;
         let shards = reads.iter().filter(|read| !matches!(read, Ok(Ok(_)))).count();
         leaderless.store(shards, Ordering::Relaxed);

@@ -147,6 +147,11 @@ pub(super) async fn announce(node: Arc<LocalNode>, membership: NodeMembership) {
     loop {
         tokio::time::sleep(ANNOUNCE_INTERVAL).await;
         let Ok(map) = node.cluster.map() else { continue };
+        let mut labels = labels.clone();
+        // The map of an older level has no room for it.
+        if node.cluster.level.present() < FeatureLevel::ELASTICITY {
+            labels.pool.clear();
+        }
         let known = map.node(node.id());
         if known.is_some_and(|node| node.address == address && node.labels == labels) {
             continue;

@@ -198,10 +198,10 @@ impl<'a> Recovery<'a> {
             from: origin.node,
             last_change: assembly.engines[shard].time(),
         };
-        let shards = origins.iter().map(describe).collect();
+        let shards = origins.iter().filter(|(shard, _)| assembly.engines.contains_key(shard)).map(describe).collect();
         assembly.settle_intents()?;
         let inodes = assembly.check(true)?;
-        assembly.end_allowances(origins[&ShardId(0)].end.next_term())?;
+        assembly.end_allowances()?;
         assembly.give_to(&self.node, old_nodes.next_id, Clock::system().wall(), None)?;
 
         let host = Host::open(&swap::staged(&self.directory.log()), RaftOptions::default())?;

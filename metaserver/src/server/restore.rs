@@ -162,7 +162,7 @@ async fn begin_cluster(
     let incarnation = backup.choose(None)?.incarnation.next_at(Clock::system().wall().0);
     let mut assembly = Assembly::open(kv.clone(), &manifest.map, FeatureLevel::BACKUPS)?;
     assembly.end_sessions_and_generation()?;
-    assembly.end_allowances(end_of(&ShardId(0)).next_term())?;
+    assembly.end_allowances()?;
     assembly.give_to(&node, NodeId(id.0 + 1), Timestamp(incarnation.0.cast_signed()), Some(settings))?;
     let host = Host::open(&target.directory.log(), RaftOptions::default())?;
     for (shard, engine) in &mut assembly.engines {

@@ -30,7 +30,7 @@ use crate::node::disk_space::DiskSpace;
 use crate::node::peers::{PeerClient, Transport};
 use crate::node::replicas::{self, RunningReplicas, SpawnTasks};
 use crate::node::{LocalNode, clock_survey};
-use crate::placement::{map, mover};
+use crate::placement::{coordinator, map, mover};
 use crate::projects::{lifecycle, retag};
 use crate::service::Service;
 use crate::status::compare;
@@ -117,7 +117,7 @@ impl RunningNode {
             let peers = Arc::new(PeerClient::new(cluster.clone(), transport));
             let collectors = Arc::new(Collectors::new(peers.clone(), store, trim_rate));
             let running = RunningReplicas::new(replica_tasks(collects.then(|| collectors.clone()), session_ttl));
-            let (loads, nodes_low_on_space) = (watch::Sender::default(), watch::Sender::default());
+            let (health, nodes_low_on_space) = (watch::Sender::default(), watch::Sender::default());
             let node = Arc::new(LocalNode {
                 cluster,
                 peers,
@@ -126,7 +126,7 @@ impl RunningNode {
                 running,
                 projects: Default::default(),
                 attached: Default::default(),
-                loads,
+                health,
                 nodes_low_on_space,
                 disk_space,
                 trim_rate,
@@ -152,7 +152,12 @@ impl RunningNode {
     pub fn serve(&mut self, service: &Service, membership: NodeMembership) {
         let RunningNode { node, collectors, backup_change, tasks } = self;
         service.serve(node, collectors.clone());
+        tasks.spawn(node.clone().run_heartbeats());
         tasks.spawn(mover::run(node.clone()));
+        tasks.spawn(coordinator::run(node.clone()));
+        tasks.spawn(map::announce(node.clone()));
+        tasks.spawn(replicas::retired::run(node.clone()));
+        tasks.spawn(crate::projects::old_slots::run(node.clone()));
         tasks.spawn(replicas::follow_splits(node.clone()));
         tasks.spawn(crate::cross_shard::away_sessions::run(node.clone()));
         tasks.spawn(outcome::run(node.clone()));

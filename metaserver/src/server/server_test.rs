@@ -129,7 +129,7 @@ impl Client {
     }
 
     async fn lookup(&self, parent: InodeId, text: &str) -> Result<Attr, Errno> {
-        match self.ask(Lookup { name: name(text) }.of(parent)).await {
+        match self.ask(Lookup { name: name(text), in_fragment: false }.of(parent)).await {
             Ok(Response::Located(Located::Inode(InodeRef::Here(attr)))) => Ok(attr),
             Err(FsError { kind: ErrorKind::User, errno, .. }) => Err(errno),
             other => panic!("{other:?}"),

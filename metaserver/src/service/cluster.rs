@@ -15,7 +15,8 @@ use crate::backup::requests as backup;
 use crate::cross_shard::{cut_off, fragments};
 use crate::node::LocalNode;
 use crate::placement::map::refused;
-use crate::placement::{membership, shards};
+use crate::placement::settings::configure;
+use crate::placement::{advice, membership, merges, pools, shards};
 use crate::projects::{settings, usage};
 use crate::status::compare;
 use crate::tenants::{links, withdraw};
@@ -62,6 +63,11 @@ pub(super) async fn dispatch(
         ClusterRequest::MakeRestorePoint(request) => answer(request, |r| backup::make_point(node, r.is_full)).await,
         ClusterRequest::AcceptRestore(request) => answer(request, |_| backup::accept(node)).await,
         ClusterRequest::PinRestorePoints(request) => answer(request, |_| ready(backup::pin(node))).await,
+        ClusterRequest::ConfigurePlacement(request) => answer(request, |r| configure(node, r.changes)).await,
+        ClusterRequest::MergeShards(request) => answer(request, |r| merges::request(node, r.shards)).await,
+        ClusterRequest::ReadAdvice(request) => answer(request, |_| ready(advice::read(node))).await,
+        ClusterRequest::TakePrivateBlock(request) => answer(request, |r| pools::take_block(node, r.pool)).await,
+        ClusterRequest::ReserveShards(request) => answer(request, |r| pools::reserve(node, r)).await,
         ClusterRequest::FragmentDirectory(request) => {
             answer(request, |r| ready(fragments::request(node, r.directory))).await
         }

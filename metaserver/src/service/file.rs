@@ -34,7 +34,7 @@ pub(super) async fn read_inode(
     if read.is_for_any_replica() && !leader.is_active() && turn::is_limited(&leader, caller, &read) {
         return Err(node.redirect_to_leader(&leader));
     }
-    leader.load.add();
+    leader.load.add(read.inode.slot());
     let turn = turn::of_read(&leader, caller, &read).await?;
     let answer = std::pin::pin!(async {
         if read.is_for_any_replica() {
@@ -47,6 +47,9 @@ pub(super) async fn read_inode(
         Some(turn) => turn.measure(answer).await?,
         None => answer.await?,
     };
+    if read.snapshot.is_none() && matches!(&answer, Response::Attr(attr) if attr.fragments.is_some()) {
+        leader.fragmented.note(read.inode);
+    }
     logged::hide_from_old_client(&leader, caller, &answer).await?;
     Ok(answer)
 }
@@ -82,7 +85,7 @@ pub(super) async fn dispatch(
             answer(request, |_| read_shard(node, ShardId(0), |view| read::schedules(view))).await
         }
         FileRequest::ReadProjects(request) => {
-            Box::pin(answer(request, |r| usage::of_inode(node, epoch, r.inode))).await
+            Box::pin(answer(request, |r| usage::of_inode(node, epoch, r.inode, pando_types::ProjectId::NONE))).await
         }
         FileRequest::ListProjects(request) => Box::pin(answer(request, |_| usage::list(node))).await,
         FileRequest::ListChanges(request) => answer(request, |r| list_changes(node, caller, r)).await,

@@ -51,6 +51,7 @@ impl Service {
         page.number("server_feature_level", "The cluster's feature level", node.cluster.level.present().0.into());
         crate::qos::activity::add_metrics(&node, page);
         add_backup_metrics(&node, page);
+        add_placement_metrics(&node, page);
         let replicas = node.replica_statuses();
         let count = |is: &dyn Fn(&ReplicaStatus) -> bool| replicas.iter().filter(|replica| is(replica)).count() as u64;
         page.number("server_replicas", "Replicas on this node", replicas.len() as u64);
@@ -116,6 +117,18 @@ fn add_backup_metrics(node: &LocalNode, page: &mut Page) {
     );
     page.number("server_backup_held_bytes", "Deleted bytes that restore points hold", figures.held_bytes);
     page.number("server_damaged_segments", "Segments that were found damaged or missing", damaged);
+}
+
+fn add_placement_metrics(node: &LocalNode, page: &mut Page) {
+    let advice = crate::placement::advice::read(node).ok().and_then(|pools| pools.into_iter().next());
+    let needed = advice.map_or(0, |advice| advice.needed.into());
+    page.number(
+        "server_advised_nodes",
+        "Nodes without a pool that are needed; 0 unless this node leads shard 0",
+        needed,
+    );
+    let sleeping = node.replicas().iter().filter(|replica| replica.group.is_asleep()).count();
+    page.number("server_sleeping_replicas", "Replicas whose shard has had no change lately", sleeping as u64);
 }
 
 /// Reads one record, which only a leader with a majority may do.

@@ -11,14 +11,14 @@ use pando_types::command::SentBy;
 use pando_types::comparison::DigestProgress;
 use pando_types::limits::SEGMENTS_PER_REQUEST_MAX;
 use pando_types::request::{ConfirmReads, ConfirmedReads, NodeClocks, PeerRequest, Response};
-use pando_types::{Command, Errno, FsError, Reply, SegmentId, ShardId};
+use pando_types::{Command, Errno, FsError, ProjectId, Reply, SegmentId, ShardId};
 
 use super::answer;
 use crate::backup::requests as backup;
-use crate::collect::segments;
-use crate::cross_shard::{away_sessions, logged, outcome, removed};
+use crate::collect::{history, leaks};
+use crate::cross_shard::{away_sessions, logged, outcome, removed, snapshots};
 use crate::node::LocalNode;
-use crate::placement::{membership, shards};
+use crate::placement::{map, membership, merges, shards, survey};
 use crate::projects::{escrow, moves, nesting, retag, unused, usage};
 use crate::status::node_report;
 use crate::{incarnation, qos, store_move, tenants};
@@ -31,7 +31,7 @@ pub(super) async fn dispatch(node: &LocalNode, caller: &Caller, request: PeerReq
             answer(request, |r| node.add_replica(r.shard, Slots::of(r.slots), r.voter)).await
         }
         PeerRequest::StopReplica(request) => answer(request, |r| node.remove_replica(r.shard, r.members_at)).await,
-        PeerRequest::ChooseHalf(request) => answer(request, |r| shards::choose_half(node, r.shard)).await,
+        PeerRequest::ChooseHalf(request) => answer(request, |r| shards::choose_half(node, r)).await,
         PeerRequest::TakePart(request) => answer(request, |r| propose_part(node, r.shard, r.command)).await,
         PeerRequest::ReadOutcome(request) => answer(request, |r| outcome::resolve(node, r.intent, r.shard)).await,
         PeerRequest::FindSegmentsInUse(request) => {
@@ -66,6 +66,17 @@ pub(super) async fn dispatch(node: &LocalNode, caller: &Caller, request: PeerReq
         PeerRequest::ReadChain(request) => answer(request, |r| backup::read_chain(node, r).boxed()).await,
         PeerRequest::ConfigureBackup(request) => answer(request, |r| backup::configure(node, r.change).boxed()).await,
         PeerRequest::ReleaseSegments(request) => answer(request, |r| ready(backup::release(node, r.died))).await,
+        PeerRequest::AnnounceMap(request) => answer(request, |r| ready(map::accept(node, *r.map))).await,
+        PeerRequest::ConfirmFrozen(request) => answer(request, |r| merges::confirm(node, r).boxed()).await,
+        PeerRequest::CheckClients(request) => answer(request, |_| ready(merges::require_new_clients(node))).await,
+        PeerRequest::ReadShardSizes(request) => answer(request, |_| ready(Ok(survey::own_sizes(node)))).await,
+        PeerRequest::EndEpoch(request) => answer(request, |r| merges::end_epoch(node, r.epoch).boxed()).await,
+        PeerRequest::ReadSlotLinks(request) => answer(request, |r| node.slot_links(r).boxed()).await,
+        PeerRequest::FindUndecided(request) => answer(request, |r| snapshots::find_undecided(node, r).boxed()).await,
+        PeerRequest::TracePast(request) => answer(request, |r| history::trace_past(node, r).boxed()).await,
+        PeerRequest::SettleMoves(request) => {
+            answer(request, |r| moves::settle_others(node, r.payer, ProjectId::NONE).boxed()).await
+        }
         PeerRequest::ReadClocks(request) => {
             let clock = &node.cluster.clock;
             answer(request, |_| ready(Ok(NodeClocks { wall: clock.wall(), cluster: clock.cluster_time() }))).await
@@ -95,7 +106,7 @@ async fn segments_in_use(node: &LocalNode, shard: ShardId, ids: Vec<SegmentId>) 
     if ids.len() > SEGMENTS_PER_REQUEST_MAX {
         return Err(FsError::user(Errno::E2BIG));
     }
-    segments::in_use_in_shard(&*node.leading_replica(shard)?, &ids).await
+    leaks::in_use_in_shard(&*node.leading_replica(shard)?, &ids).await
 }
 
 async fn digest_step(node: &LocalNode, shard: ShardId, index: u64) -> Result<DigestProgress, FsError> {

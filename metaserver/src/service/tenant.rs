@@ -157,10 +157,10 @@ impl Confined<'_> {
                 return Ok(tenant.retain(node, all, |schedule| live(schedule.directory)).await?.into_response());
             }
             FileRequest::ReadProjects(read) => {
-                read.inode = self.confine_inode(read.inode).await?;
-                return self.projects(request).await;
+                let inode = self.confine_inode(read.inode).await?;
+                return Ok(self.projects(usage::of_inode(node, self.epoch, inode, tenant.root).boxed().await?));
             }
-            FileRequest::ListProjects(_) => return self.projects(request).await,
+            FileRequest::ListProjects(_) => return self.list_projects().boxed().await,
             FileRequest::CheckRemovable(check) => {
                 check.trees = tenant.retain(node, std::mem::take(&mut check.trees), |top| live(*top)).await?;
             }
@@ -209,9 +209,16 @@ impl Confined<'_> {
         self.tenant.confine_command(self.node, &home.replica, &mut envelope.command).await
     }
 
+    async fn list_projects(&self) -> Result<Response, FsError> {
+        // Shard 0 has the newest table. While it is down, the table does not change.
+        if !self.node.is_down(ShardId(0)) {
+            read_shard(self.node, ShardId(0), |_| Ok(())).await?;
+        }
+        Ok(self.projects(usage::of_tenant(self.node, self.tenant.root).await?))
+    }
+
     /// Leaves out the projects of others, and every mention of them.
-    async fn projects(&self, request: FileRequest) -> Result<Response, FsError> {
-        let mut reports: Vec<ProjectReport> = self.run(request).await?;
+    fn projects(&self, mut reports: Vec<ProjectReport>) -> Response {
         reports.retain(|report| self.tenant.has_project(self.node, report.id));
         for ProjectReport { id, project, .. } in &mut reports {
             project.moving.take_if(|moving| !self.tenant.has_project(self.node, moving.to));
@@ -220,7 +227,7 @@ impl Confined<'_> {
                 project.parent = ProjectId::NONE;
             }
         }
-        Ok(reports.into_response())
+        reports.into_response()
     }
 
     /// Clients add up the totals of all shards, so shard 0 answers with the tenant's whole usage.
@@ -242,8 +249,16 @@ impl Confined<'_> {
     /// The nodes and whether they serve, with the tenant's own figures. Of the problems, only an
     /// outage is left, because the others may name directories and machines.
     async fn report(&self) -> Result<Box<FullReport>, FsError> {
-        let FullReport { cluster, level, levels, store_moves, incompatible, client_releases: _, backup: _ } =
-            status::collect(self.node).await?;
+        let FullReport {
+            cluster,
+            level,
+            levels,
+            store_moves,
+            incompatible,
+            client_releases: _,
+            backup: _,
+            shard_sizes: _,
+        } = status::collect(self.node).await?;
         let ClusterReport { reporter, mount, shard_map, mut nodes, versions, certificate_ends, root, outage, .. } =
             cluster;
         for replica in nodes.iter_mut().flat_map(|node| node.replicas.iter_mut().flatten()) {
@@ -277,6 +292,7 @@ impl Confined<'_> {
             store_moves,
             incompatible,
             client_releases: BTreeMap::new(),
+            shard_sizes: BTreeMap::new(),
             backup: None,
         }))
     }

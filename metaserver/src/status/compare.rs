@@ -1,4 +1,4 @@
-//! Compares the replicas of a shard, for `pando fsck` and every hour. Runs on the shard's leader.
+//! Compares the replicas of a shard, for `pando fsck` and regularly. Runs on the shard's leader.
 //!
 //! Not here: computing a digest (`replica/digest.rs`), or repairs. Invariant: a difference stays
 //! recorded in the shard's state until all voters have returned the same digest.
@@ -21,8 +21,10 @@ use crate::node::LocalNode;
 use crate::replica::Replica;
 use crate::tasks::Pace;
 
-/// The time between two background comparisons of a shard.
+/// The least time between two background comparisons of a shard.
 pub(crate) const INTERVAL: Duration = Duration::from_secs(3600);
+/// A larger shard is compared less often, so that each costs its replicas this much in an interval.
+const BYTES_PER_INTERVAL: u64 = 128 << 20;
 /// The interval while the replicas differ. A membership change then triggers a comparison at once.
 const DIVERGED_INTERVAL: Duration = Duration::from_secs(300);
 /// How often a node checks whether a comparison is due.
@@ -60,7 +62,11 @@ pub(crate) async fn run(node: Arc<LocalNode>, interval: Duration) {
                     let has_new_members = members > found.index && compared_members.get(&id) != Some(&members);
                     has_new_members || age >= DIVERGED_INTERVAL.min(interval)
                 }
-                _ => age >= interval && replica.group.voters().len() > 1,
+                _ => {
+                    age >= interval
+                        && replica.group.voters().len() > 1
+                        && age >= period(interval, id, replica.state_bytes())
+                }
             };
             if is_due {
                 compared_members.insert(id, members);
@@ -68,6 +74,12 @@ pub(crate) async fn run(node: Arc<LocalNode>, interval: Duration) {
             }
         }
     }
+}
+
+/// The periods of shards differ by up to a half, so that those which began together drift apart.
+fn period(interval: Duration, shard: ShardId, state_bytes: u64) -> Duration {
+    let stretch = 1.0 + f64::from(shard.0.wrapping_mul(0x9e37_79b9)) / f64::from(u32::MAX) / 2.0;
+    interval.mul_f64(stretch * state_bytes.div_ceil(BYTES_PER_INTERVAL).max(1) as f64)
 }
 
 async fn in_background(node: &LocalNode, replica: &Replica) {
@@ -175,5 +187,17 @@ async fn ask_step(
         Err(RpcError::Connect { .. }) => None,
         Err(error) => Some(Err(error.into())),
         Ok(answer) => Some(answer.answer_to::<ContinueDigest>()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shards_are_compared_at_different_times_and_large_ones_less_often() {
+        let minutes = |shard, bytes| period(INTERVAL, ShardId(shard), bytes).as_secs() / 60;
+        assert_eq!([0, 1, 2, 3].map(|shard| minutes(shard, 0)), [60, 78, 67, 85]);
+        assert_eq!(minutes(0, 4 << 30), 32 * 60);
     }
 }

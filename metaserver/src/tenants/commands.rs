@@ -123,7 +123,8 @@ fn each_inode(command: &mut Command, visit: &mut impl FnMut(&mut InodeId, Option
         | DropHistory { .. } | SetShardMap(_) | Split { .. } | SetDivergence(_) | Revoke { .. } | PrepareDigest
         | RewindTime(_) | SetProjects(_) | MarkProject { .. } | Retag { .. } | RecallAllowance { .. }
         | GrantAllowance { .. } | NearQuota(_) | Purge { .. } | Repack(_) | SetAccessKey { .. }
-        | SkipSessions { .. } | Declare { .. } | Unlog { .. } | EndGeneration => {
+        | SkipSessions { .. } | Declare { .. } | Unlog { .. } | EndGeneration
+        | Freeze { .. } | Thaw { .. } | SweepSessions { .. } | LinkSlots { .. } | Unfragment { .. } => {
             return Err(FsError::user(Errno::EPERM));
         }
     }

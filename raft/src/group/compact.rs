@@ -1,13 +1,16 @@
 //! Flushes the machine when enough has been applied, then purges the log up to the previous flush.
 //!
 //! Between one and two flush intervals of entries stay in the log, for replicas that were down
-//! briefly. A replica that was down longer gets an image. Not here: the flush thresholds
-//! (applier.rs), and the check against purging too far (log/group_log.rs).
+//! briefly. A replica that was down longer gets an image, and the entries after it stay too.
+//! Not here: the flush thresholds (applier.rs), and the check against purging too far
+//! (log/group_log.rs).
 
 use std::sync::{Arc, Weak};
 
 use futures::future::BoxFuture;
+use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::Fatal;
+use pando_types::RaftId;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -95,6 +98,13 @@ impl GroupState {
             Ok(metrics) => metrics.running_state?,
             Err(e) => tracing::warn!(shard = %self.group, "the state was not flushed: {e}"),
         }
-        if before > 0 { self.raft.trigger().purge_log(before - 1).await } else { Ok(()) }
+        let held = self.holds.first_needed(|receiver, index| self.has_replicated(receiver, index));
+        let first_kept = held.map_or(before, |held| held.min(before));
+        if first_kept > 0 { self.raft.trigger().purge_log(first_kept - 1).await } else { Ok(()) }
+    }
+
+    fn has_replicated(&self, to: RaftId, index: u64) -> bool {
+        let metrics = self.metrics.borrow_watched();
+        metrics.replication.as_ref().and_then(|all| *all.get(&to.0)?).is_some_and(|matched| matched.index >= index)
     }
 }

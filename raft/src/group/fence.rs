@@ -37,7 +37,7 @@ impl Group {
     }
 
     /// `age_max`: how old the majority's answer may be; `None` is the leader lease.
-    async fn confirm_leadership(&self, age_max: Option<Duration>) -> Result<(), ProposeError> {
+    pub(super) async fn confirm_leadership(&self, age_max: Option<Duration>) -> Result<(), ProposeError> {
         let wait = self.0.options.propose_timeout;
         let unavailable = |why: &str| ProposeError::Unavailable(format!("shard {}: {why}", self.0.group));
         let option = LinearizerOption::new(age_max, true).with_wait_timeout(self.0.options.lease());
@@ -76,6 +76,8 @@ impl GroupState {
         if alone(&metrics.membership_config) && alone(&metrics.committed_membership_config) {
             return true;
         }
-        metrics.last_quorum_acked.is_some_and(|acked| acked.elapsed() < self.options.lease() * 7 / 8)
+        let age_max = self.options.lease() * 7 / 8;
+        metrics.last_quorum_acked.is_some_and(|acked| acked.elapsed() < age_max)
+            || self.sleep.confirmed_at(metrics.vote).is_some_and(|confirmed| confirmed.elapsed() < age_max)
     }
 }

@@ -112,6 +112,7 @@ impl Group {
     }
 
     async fn change(&self, change: ChangeMembers<u64, BasicNode>) -> Result<(), RaftError> {
+        self.wake().await.map_err(|e| self.members_error(&e))?;
         self.0.raft.change_membership(change, false).await.map(|_| ()).map_err(|e| self.members_error(&e))
     }
 
@@ -137,6 +138,7 @@ impl Group {
             if to == self.0.id.node() {
                 return Ok(());
             }
+            self.wake().await.map_err(|e| self.members_error(&e))?;
             // openraft never cancels a transfer, so a transfer to a node that is not a voter would
             // leave the group without a leader.
             let successor = self.voter_ids().remove(&to).filter(|_| !self.voters_are_changing());

@@ -18,6 +18,7 @@ use pando_types::{RaftId, ShardId};
 use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
 
+use super::sleep::Sleep;
 use super::{Group, GroupState, compact};
 use crate::applier::{Applier, FlushPolicy, SharedMachine};
 use crate::error::RaftError;
@@ -28,6 +29,7 @@ use crate::machine::{Machine, MachineError};
 use crate::options::RaftOptions;
 use crate::suspension::Suspensions;
 use crate::tasks::Alive;
+use crate::transport::image_limits::{ImageRate, LogHolds};
 use crate::transport::image_transfer::Receiver;
 use crate::transport::{Consensus, Peers, Senders};
 
@@ -38,6 +40,7 @@ pub(crate) struct GroupParts {
     pub options: RaftOptions,
     pub log: Arc<LogDb>,
     pub images: PathBuf,
+    pub image_rate: Arc<ImageRate>,
     pub machine: Box<dyn Machine>,
     pub peers: Arc<dyn Peers>,
 }
@@ -46,7 +49,7 @@ impl GroupParts {
     /// Starts the replica.
     pub fn start(self) -> BoxFuture<'static, Result<Group, RaftError>> {
         Box::pin(async move {
-            let GroupParts { group, id, options, log, images, machine, peers } = self;
+            let GroupParts { group, id, options, log, images, image_rate, machine, peers } = self;
             let (alive, ended) = Alive::new();
             let durable = Durable::default();
             let policy = FlushPolicy { entries: options.flush_entries, bytes: options.flush_bytes };
@@ -62,7 +65,8 @@ impl GroupParts {
             reconcile(&mut group_log, is_pristine, &state, group)?;
 
             let config = Arc::new(config(&options, group)?);
-            let senders = Senders { peers, group, id, _alive: alive.clone() };
+            let holds = Arc::<LogHolds>::default();
+            let senders = Senders { peers, group, id, image_rate, holds: holds.clone(), _alive: alive.clone() };
             let applier = Applier::new(state.clone(), alive.clone());
             let raft = Consensus::build(id.0, config, senders, group_log, applier).await;
             let raft = raft.map_err(|e| RaftError::Stopped { group, detail: e.to_string() })?;
@@ -80,7 +84,8 @@ impl GroupParts {
                 state: state.clone(),
                 log,
                 images: Receiver::new(&images, group, alive.clone()),
-                silent_until: Instant::now() + silence.unwrap_or_default(),
+                holds,
+                sleep: Sleep::new(Instant::now() + silence.unwrap_or_default()),
                 transfer_term: AtomicU64::new(u64::MAX),
                 proposals: Arc::default(),
                 closing: watch::Sender::new(false),
@@ -101,7 +106,7 @@ impl Group {
             self.0.raft.runtime_config().elect(true);
             return if at_once { self.elect().await } else { Ok(()) };
         }
-        let (inner, until) = (Arc::downgrade(&self.0), self.0.silent_until);
+        let (inner, until) = (Arc::downgrade(&self.0), self.0.sleep.promised_until());
         let mut closing = self.0.closing.subscribe();
         tokio::spawn(async move {
             tokio::select! {

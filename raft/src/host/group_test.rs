@@ -466,3 +466,26 @@ async fn replica_that_missed_purged_entries_gets_an_image() {
     assert_eq!(cluster.disks[&away].images_read.load(Ordering::Relaxed), 1);
     assert_eq!(once(&cluster.content(away)), numbers(0..12));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn slow_image_of_a_busy_group_keeps_to_its_rate_and_is_the_only_one() {
+    let mut cluster = Cluster::found(3, RaftOptions { flush_entries: 20, ..options() }).await;
+    let (leader, _) = cluster.leader().await;
+    let away = *cluster.ids().iter().find(|id| **id != leader).unwrap();
+    cluster.crash(away).await;
+    for _ in 0..8 {
+        cluster.propose(&"x".repeat(1 << 20)).await;
+    }
+    cluster.propose_all(0..150).await;
+    cluster.nodes.values().for_each(|node| node.host.set_image_rate(2 << 20));
+    let begun = Instant::now();
+    cluster.up(away).await;
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    cluster.net.cut(away);
+    cluster.propose_all(150..300).await;
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    cluster.net.heal();
+    cluster.caught_up(away).await;
+    assert!(begun.elapsed() > Duration::from_secs(3));
+    assert_eq!(cluster.disks[&away].images_read.load(Ordering::Relaxed), 1);
+}

@@ -2,6 +2,7 @@
 //!
 //! Not here: how messages travel (transport.rs). Invariants:
 //! - the receiver accepts chunks in order and counts them; only a whole image is installed;
+//! - a repeated message does no harm, so the sender resumes after a lost answer;
 //! - one image per group is received at a time, the newest; one that is being installed is not
 //!   disturbed.
 
@@ -34,7 +35,7 @@ pub(crate) struct TransferId {
 }
 
 /// A message of the sender.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum ImageMessage {
     Begin {
         id: TransferId,
@@ -131,6 +132,7 @@ struct Incoming {
 enum Stage {
     Receiving(SpoolWriter),
     Installing(JoinHandle<Result<Vote, String>>),
+    Installed(Vote),
 }
 
 impl Receiver {
@@ -171,6 +173,9 @@ impl Receiver {
         let local = raft.metrics().borrow_watched().vote;
         if local > vote {
             return Ok(ImageAnswer::Done(local));
+        }
+        if current.as_ref().is_some_and(|incoming| incoming.id == id) {
+            return Ok(ImageAnswer::Next);
         }
         if let Some(Incoming { stage: Stage::Installing(task), .. }) = current
             && !task.is_finished()
@@ -219,8 +224,14 @@ impl Receiver {
                 Ok(ImageAnswer::Wait)
             }
             Stage::Installing(task) if task.is_finished() => {
-                let installed = task.await.map_err(|e| e.to_string())?;
-                installed.map(ImageAnswer::Done)
+                let vote = task.await.map_err(|e| e.to_string())??;
+                incoming.stage = Stage::Installed(vote);
+                *current = Some(incoming);
+                Ok(ImageAnswer::Done(vote))
+            }
+            Stage::Installed(vote) => {
+                *current = Some(incoming);
+                Ok(ImageAnswer::Done(vote))
             }
             Stage::Installing(_) => {
                 *current = Some(incoming);
@@ -245,7 +256,10 @@ fn chunk(current: &mut Option<Incoming>, id: TransferId, number: u64, bytes: &By
         return Ok(ImageAnswer::Failed(superseded()));
     };
     let Stage::Receiving(writer) = &mut incoming.stage else { return Err("the image is complete already".to_owned()) };
-    if number != writer.chunks() {
+    if number < writer.chunks() {
+        return Ok(ImageAnswer::Next);
+    }
+    if number > writer.chunks() {
         return Err(format!("chunk {number} came, {} was expected", writer.chunks()));
     }
     run_blocking(|| writer.push(bytes)).map_err(|e| format!("image file: {e}"))?;

@@ -201,7 +201,7 @@ async fn read_from_one_node(shared: Round, address: String) -> (Vec<Event>, Vec<
             generation,
             session: SessionId::LEADER,
             user: None,
-            request: Lookup { name }.of(parent).into(),
+            request: Lookup { name, in_fragment: false }.of(parent).into(),
             incarnation: Default::default(),
         };
         let begun = shared.now();

@@ -20,6 +20,7 @@ mod clones;
 mod coherence;
 mod crash;
 mod delegation;
+mod elasticity;
 mod escaping;
 mod external_suites;
 mod failover;

@@ -172,7 +172,7 @@ fn reads(Targets { directory, file }: Targets, snapshot: Option<Generation>) -> 
         (file, copies_of(Targets { directory, file }).into()),
         (file, ReadLogged { part }.into()),
         (file, ReadProjectId.into()),
-        (directory, Lookup { name: name("file") }.into()),
+        (directory, Lookup { name: name("file"), in_fragment: false }.into()),
         (directory, GetAttr.into()),
         (directory, ReadDir { after: None, plus: true, limit: 10 }.into()),
         (directory, ReadParent.into()),
@@ -291,7 +291,7 @@ fn check_leases(red: &RawClient, own: Targets, other: Targets) {
     wait_for("a lease", DEADLINE, || {
         let poll = PollRecalls { shard: red.shard(own.directory), session: red.session, listener, open: Vec::new() };
         listener.attachment = red.ask(poll).ok()?.attachment;
-        assert_eq!(red.outcome(Lookup { name: name("absent") }.of(other.directory)).1, []);
+        assert_eq!(red.outcome(Lookup { name: name("absent"), in_fragment: false }.of(other.directory)).1, []);
         red.outcome(GetAttr.of(own.directory)).1.contains(&own.directory).then_some(())
     });
     assert!(red.ask(copies_of(own).of(own.directory)).unwrap().copies[2].is_some());

@@ -202,7 +202,7 @@ impl Client {
         if self.joined.insert(shard) {
             let mut join = JoinSession { shard, session: self.session }.into();
             let joined = self.ask(shard, None, &mut join).await;
-            assert!(joined.is_ok(), "{joined:?}");
+            assert!(joined.is_ok() || self.map.is_retired(shard), "{joined:?}");
         }
     }
 
@@ -242,7 +242,7 @@ impl Client {
 
     /// Looks up a name at one node. The outer `None` means that the node gave no answer.
     pub async fn lookup_at(&mut self, node: NodeId, parent: InodeId, text: &str) -> Option<Option<InodeId>> {
-        match self.ask_node(node, Lookup { name: name(text) }.of(parent)).await {
+        match self.ask_node(node, Lookup { name: name(text), in_fragment: false }.of(parent)).await {
             Ok(Response::Located(Located::Inode(InodeRef::Here(attr)))) => Some(Some(attr.inode)),
             Ok(Response::Located(Located::Inode(InodeRef::Elsewhere(inode)))) => Some(Some(inode)),
             Err(FsError { kind: ErrorKind::User, errno: Errno::ENOENT, .. }) => Some(None),
@@ -251,7 +251,7 @@ impl Client {
     }
 
     /// Asks the replicas of a shard until one answers. Returns a redirect only if the inode `of`
-    /// has moved to another shard.
+    /// has moved to another shard, or the shard is merged.
     async fn ask(&mut self, shard: ShardId, of: Option<InodeId>, request: &mut Request) -> Result<Response, FsError> {
         let begun = Instant::now();
         let mut hint = self.map.shard(shard).and_then(|shard| shard.leader);
@@ -269,7 +269,7 @@ impl Client {
                         let owner = of.and_then(|of| map.shard_of(of.slot())).map_or(shard, |shard| shard.id);
                         if map.epoch > self.map.epoch {
                             self.map = *map;
-                            if owner != shard {
+                            if owner != shard || self.map.is_retired(shard) {
                                 return Err(FsError { kind: ErrorKind::Redirect(self.map.clone().into()), ..error });
                             }
                         }

@@ -1,5 +1,5 @@
-//! Random faults: crashes, full and failing disks, partitions, leader transfers, splits, and lost
-//! messages.
+//! Random faults: crashes, full and failing disks, partitions, leader transfers, splits, merges,
+//! outages that end in a replacement, and lost messages.
 //!
 //! Every fault is repaired after a while, so a majority is never lost permanently.
 
@@ -7,9 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pando_engine::keys::slots::Slots;
-use pando_engine::{Kv, read};
+use pando_engine::{Kv, View, keys, read};
+use pando_types::placement::PlacementChange;
 use pando_types::request::{
-    ChangeNode, FragmentDirectory, NodeChange, ReadShardMap, Response, SplitShard, TransferShard,
+    ChangeNode, ConfigurePlacement, FragmentDirectory, MergeShards, NodeChange, ReadShardMap, Response, SplitShard,
+    TransferShard,
 };
 use pando_types::{InodeId, NodeId, ShardId};
 use tokio::time::Instant;
@@ -32,7 +34,10 @@ pub async fn inject(world: &Arc<World>, time: Duration) {
         if random.one_in(3) {
             fragment(world).await;
         }
-        match random.below(13) {
+        if random.one_in(3) {
+            reshape(world).await;
+        }
+        match random.below(14) {
             0..=2 => world.crash(node),
             3 => world.stop(node).await,
             4 => world.set_disk(node, Health::Full),
@@ -40,7 +45,8 @@ pub async fn inject(world: &Arc<World>, time: Duration) {
             6 | 7 => cut(world, node),
             8 => world.net.heal(),
             9 => {
-                let (shard, to) = (ShardId(random.below(SHARDS_MAX as u64) as u32), *random.pick(&nodes));
+                let shards = shards_at(world, node).await;
+                let (shard, to) = (*random.pick(&shards), *random.pick(&nodes));
                 let _ = world.ask(&address(node), TransferShard { shard, to }).await;
             }
             10 => split(world, node).await,
@@ -52,6 +58,7 @@ pub async fn inject(world: &Arc<World>, time: Duration) {
                     world.record(&"change", &(node, change, changed.is_ok()));
                 }
             }
+            12 if nodes.len() > 3 => crash_until_replaced(world, node).await,
             _ => world.flush_state(node),
         }
         tokio::time::sleep(Duration::from_millis(random.below(1500))).await;
@@ -70,6 +77,23 @@ pub async fn crashes(world: &Arc<World>, count: usize) {
     }
 }
 
+/// Crashes nodes just after a shard has been frozen for a merge.
+pub async fn crashes_of_frozen(world: &Arc<World>, time: Duration) {
+    let (random, until) = (&world.random, Instant::now() + time);
+    while Instant::now() < until {
+        tokio::time::sleep(Duration::from_millis(5)).await;
+        let kv = world.kv(*random.pick(&world.nodes()));
+        let is_frozen = |shard| kv.view().get(&keys::frozen::key(shard)).unwrap().is_some();
+        if read::shards(&kv.view()).unwrap().into_iter().any(is_frozen) {
+            tokio::time::sleep(Duration::from_millis(random.below(40))).await;
+            world.nodes().into_iter().filter(|_| random.one_in(3)).for_each(|node| world.crash(node));
+            tokio::time::sleep(Duration::from_millis(random.below(3000))).await;
+            repair_all(world).await;
+            tokio::time::sleep(Duration::from_secs(2)).await;
+        }
+    }
+}
+
 fn cut(world: &World, node: NodeId) {
     let both = world.random.one_in(2);
     for other in world.nodes().into_iter().filter(|other| *other != node) {
@@ -79,6 +103,44 @@ fn cut(world: &World, node: NodeId) {
         }
     }
     world.record(&"cut", &(node, both));
+}
+
+/// The shards that a node knows, or only the first if it does not answer.
+async fn shards_at(world: &World, node: NodeId) -> Vec<ShardId> {
+    match world.ask(&address(node), ReadShardMap).await {
+        Ok(Response::ShardMap(map)) => map.shards.iter().map(|shard| shard.id).collect(),
+        _ => vec![ShardId(0)],
+    }
+}
+
+/// Merges two shards, or splits one if there are too few. Together these move slots.
+pub async fn reshape(world: &World) {
+    for node in world.nodes() {
+        let mut shards = shards_at(world, node).await.split_off(1);
+        if shards.len() < 2 {
+            split(world, node).await;
+            continue;
+        }
+        let shards = [(); 2].map(|()| shards.swap_remove(world.random.below(shards.len() as u64) as usize));
+        if world.ask(&address(node), MergeShards { shards }).await.is_ok() {
+            return world.record(&"merge", &shards);
+        }
+    }
+}
+
+/// Crashes a node, and waits for about as long as the cluster takes to replace it.
+async fn crash_until_replaced(world: &World, node: NodeId) {
+    let changes = vec![PlacementChange::HealAfter(Some(3))];
+    for asked in world.nodes() {
+        let _ = world.ask(&address(asked), ConfigurePlacement { changes: changes.clone() }).await;
+    }
+    world.crash(node);
+    tokio::time::sleep(Duration::from_millis(world.random.between(4000, 9000))).await;
+}
+
+/// The size of a cluster under random faults. With more than three nodes, replicas also move.
+pub fn node_count(world: &World) -> u64 {
+    if world.random.one_in(3) { world.random.between(4, 5) } else { 3 }
 }
 
 async fn split(world: &World, node: NodeId) {

@@ -49,7 +49,7 @@ impl Client {
     pub async fn lookup(&mut self, parent: InodeId, text: &str) -> Option<InodeId> {
         loop {
             let home = self.home(parent, &name(text));
-            match self.read(home, Lookup { name: name(text) }.of(home)).await {
+            match self.read(home, Lookup { name: name(text), in_fragment: false }.of(home)).await {
                 Ok(Located::Inode(found)) => return Some(found.id()),
                 Ok(Located::Fragmented(map)) => self.learn(parent, map),
                 Err(Errno::ENOENT) => return None,

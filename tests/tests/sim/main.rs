@@ -66,6 +66,11 @@ fn faults_of_all_kinds_lose_nothing() {
 }
 
 #[test]
+fn crashes_during_merges_lose_nothing() {
+    run_seeds("reshaping", 16);
+}
+
+#[test]
 fn drains_returning_replicas_and_lost_disks_lose_nothing() {
     run_seeds("maintenance", 24);
 }

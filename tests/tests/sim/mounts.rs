@@ -1,12 +1,16 @@
 //! Scenarios with the real `metaclient`, on nodes whose work takes time.
 
 mod checkpoint;
-mod cluster;
+pub mod cluster;
 mod coherence;
 mod costs;
+mod elasticity;
+mod garbage;
+mod healing;
 mod mount;
 mod scale;
 mod tree;
+mod unfragment;
 
 use std::sync::Arc;
 
@@ -28,6 +32,14 @@ pub async fn run_scenario(scenario: &str, world: Arc<World>) {
         "silent_leader" => costs::silent_leader(world).await,
         "overload" => costs::overload(world).await,
         "new_maps" => costs::new_maps(world).await,
+        "unfragment" => unfragment::under_faults(world).await,
+        "leaks" => garbage::leaks(world).await,
+        "history" => garbage::history(world).await,
+        "healing" => healing::replacement(world).await,
+        "healing_waits" => healing::restraint(world).await,
+        "sleep" => healing::sleep_and_failover(world).await,
+        "elastic-12" => elasticity::run(world, &[3, 6, 12]).await,
+        "elastic-100" => elasticity::run(world, &[3, 6, 12, 25, 50, 100]).await,
         size => {
             scale::run(world, scale::Size::parse(size).expect("at least 10 mounts and 3 nodes, and 1 to 340 shards"))
                 .await
@@ -98,6 +110,41 @@ fn ten_seconds_of_overload_lose_no_lease() {
 #[test]
 fn new_map_costs_few_requests_and_a_moved_replica_none() {
     run_seeds("mounts/new_maps", 1);
+}
+
+#[test]
+fn dead_node_is_replaced_and_finds_its_place_when_it_returns() {
+    run_seeds("mounts/healing", 2);
+}
+
+#[test]
+fn nothing_is_rebuilt_in_maintenance_or_while_a_third_of_the_nodes_are_silent() {
+    run_seeds("mounts/healing_waits", 1);
+}
+
+#[test]
+fn idle_shards_share_their_heartbeats_and_still_fail_over() {
+    run_seeds("mounts/sleep", 3);
+}
+
+#[test]
+fn throughput_follows_the_nodes_and_a_drained_cluster_has_two_shards() {
+    run_seeds("mounts/elastic-12", 1);
+}
+
+#[test]
+fn mounts_follow_a_directory_into_fragments_and_back() {
+    run_seeds("mounts/unfragment", 4);
+}
+
+#[test]
+fn leak_of_an_ended_session_is_deleted_without_a_command() {
+    run_seeds("mounts/leaks", 1);
+}
+
+#[test]
+fn snapshot_keeps_nothing_of_fragments_outside_its_tree() {
+    run_seeds("mounts/history", 1);
 }
 
 #[test]

@@ -19,7 +19,7 @@ use pando_types::{FeatureLevel, Format, FormatVersion, Release, codec};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::processor::Processor;
+use crate::processor::{Processor, is_read_or_change};
 use crate::random::Random;
 
 /// How the addresses of real clients begin.
@@ -196,7 +196,14 @@ impl Endpoint {
         let service = self.service.clone();
         let caller = message.caller(TenantId::DEFAULT, Release::CURRENT);
         self.processor.iter().for_each(|processor| processor.count(&message.request, is_from_client));
-        let handler = Box::pin(async move { codec::encode(version, &service.handle(caller, message).await) });
+        let budgeted = self.processor.clone().filter(|_| is_read_or_change(&message.request));
+        let handler = Box::pin(async move {
+            let answer = service.handle(caller, message).await;
+            if let Some(processor) = budgeted.filter(|_| answer.result.is_ok()) {
+                processor.wait_for_budget().await;
+            }
+            codec::encode(version, &answer)
+        });
         if let Some(processor) = &self.processor {
             // A large cluster cannot afford a second task for each message.
             return tokio::select! {

@@ -47,6 +47,8 @@ pub struct Processor {
     /// Time that has yet to pass, because timers count whole milliseconds.
     owed_nanos: AtomicU64,
     queue: tokio::sync::Mutex<()>,
+    /// The time of each read or change of a client, if the node has a budget.
+    budget: Option<tokio::sync::Mutex<Duration>>,
 }
 
 #[derive(Default)]
@@ -58,6 +60,10 @@ impl Wake for Woken {
     }
 }
 
+pub fn is_read_or_change(request: &Request) -> bool {
+    matches!(request, Request::Read(_) | Request::File(FileRequest::ApplyChange(_)))
+}
+
 impl Processor {
     pub fn new(kv: Arc<AnyKv>) -> Processor {
         Processor {
@@ -67,6 +73,19 @@ impl Processor {
             slowdown: 1.into(),
             owed_nanos: 0.into(),
             queue: tokio::sync::Mutex::default(),
+            budget: None,
+        }
+    }
+
+    /// The same processor, which answers at most this many reads and changes a second.
+    pub fn with_budget(self, requests: u32) -> Processor {
+        Processor { budget: Some((Duration::from_secs(1) / requests).into()), ..self }
+    }
+
+    pub async fn wait_for_budget(&self) {
+        if let Some(budget) = &self.budget {
+            let time = budget.lock().await;
+            tokio::time::sleep(*time).await;
         }
     }
 
@@ -83,7 +102,7 @@ impl Processor {
         let mut work = self.work.lock().unwrap();
         match request {
             _ if !is_from_client => work.from_nodes += 1,
-            Request::Read(_) | Request::File(FileRequest::ApplyChange(_)) => work.requests += 1,
+            _ if is_read_or_change(request) => work.requests += 1,
             Request::File(FileRequest::PollNode(_) | FileRequest::PollRecalls(_) | FileRequest::KeepAlive(_)) => {
                 work.polls += 1;
             }

@@ -23,7 +23,7 @@ const TOP_DIRECTORIES: usize = 5;
 type Directories = Arc<Mutex<Vec<InodeId>>>;
 
 pub async fn under_faults(world: Arc<World>) {
-    world.start_cluster(3, world.random.between(1, 3) as usize).await;
+    world.start_cluster(faults::node_count(&world), world.random.between(1, 3) as usize).await;
     let mut client = Client::new(&world, CLIENTS).await;
     let mut directories = vec![InodeId::ROOT];
     for n in 0..TOP_DIRECTORIES {

@@ -56,7 +56,7 @@ struct Worker {
 
 pub async fn under_faults(world: Arc<World>) {
     let random = &world.random;
-    world.start_cluster(3, random.between(2, 3) as usize).await;
+    world.start_cluster(faults::node_count(&world), random.between(2, 3) as usize).await;
     let mut client = Client::with_pollers(&world, CLIENTS, POLLERS).await;
     let top = inode_of(&client.change(directory(InodeId::ROOT, "quota")).await);
     let outside = inode_of(&client.change(directory(InodeId::ROOT, "outside")).await);
@@ -97,11 +97,15 @@ pub async fn under_faults(world: Arc<World>) {
 pub async fn far_from_full(world: Arc<World>) {
     world.start_cluster(1, 2).await;
     let mut client = Client::new(&world, 0).await;
+    // A shard that the tree enters later costs one more round.
+    let mut tops = Vec::new();
+    for top in 0..10 {
+        tops.push(inode_of(&client.change(directory(InodeId::ROOT, &format!("top-{top}"))).await));
+    }
     let inodes = Limit { hard: Some(1_000_000), ..Limit::default() };
     projects::change(&world, InodeId::ROOT, ProjectChange::Quota(Quota { inodes, ..Quota::default() })).await;
     projects::wait_until_ready(&world).await;
-    for top in 0..10 {
-        let parent = inode_of(&client.change(directory(InodeId::ROOT, &format!("top-{top}"))).await);
+    for parent in tops {
         for n in 0..100 {
             inode_of(&client.change_without_retries(create(parent, &n.to_string(), NewNode::File)).await);
         }

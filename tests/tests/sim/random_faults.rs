@@ -14,11 +14,28 @@ const STEPS: u64 = 60;
 
 /// A run with faults of all kinds.
 pub async fn storm(world: Arc<World>) {
-    // With more than three nodes, replicas also move.
-    let nodes = if world.random.one_in(3) { world.random.between(4, 5) } else { 3 };
+    let nodes = faults::node_count(&world);
     world.start_cluster(nodes, world.random.between(1, 3) as usize).await;
     let time = Duration::from_secs(world.random.between(8, 16));
     work_during(&world, Duration::ZERO, faults::inject(&world, time)).await;
+}
+
+/// A run in which shards keep splitting and merging, so that faults meet every step of a merge.
+pub async fn reshaping(world: Arc<World>) {
+    world.start_cluster(world.random.between(3, 5), 3).await;
+    let reshape = async {
+        for _ in 0..12 {
+            faults::reshape(&world).await;
+            tokio::time::sleep(Duration::from_millis(world.random.below(3000))).await;
+        }
+    };
+    let trouble = async {
+        tokio::join!(reshape, faults::crashes_of_frozen(&world, Duration::from_secs(20)));
+        faults::inject(&world, Duration::from_secs(4)).await;
+    };
+    work_during(&world, Duration::from_millis(300), trouble).await;
+    let map = world.map().await;
+    assert!(map.shards.last().unwrap().id.0 as usize >= map.shards.len(), "nothing has merged");
 }
 
 /// A run in which nodes join a single founder, and replicas leave, return and lose their disks.

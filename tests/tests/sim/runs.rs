@@ -106,7 +106,8 @@ fn simulate(seed: u64, scenario: &str) -> Digest {
     runtime.block_on(async {
         let world = World::new(seed, dir.path(), store);
         let faults = StoreFaults::new();
-        let world = if scenario == "backups" { world.with_backups(faults.clone()) } else { world };
+        let has_store = ["backups", "mounts/leaks"].contains(&scenario);
+        let world = if has_store { world.with_backups(faults.clone()) } else { world };
         let world = Arc::new(if with_mounts.is_some() { world.for_mounts() } else { world });
         if let Some(scenario) = with_mounts {
             clock::follow_runtime();
@@ -129,6 +130,7 @@ fn simulate(seed: u64, scenario: &str) -> Digest {
 async fn run_scenario(scenario: &str, world: Arc<World>) {
     match scenario {
         "storm" => random_faults::storm(world).await,
+        "reshaping" => random_faults::reshaping(world).await,
         "maintenance" => random_faults::maintenance(world).await,
         "rolling_upgrade" => upgrade::rolling(world).await,
         "node_goes_back_too_late" => upgrade::node_goes_back_too_late(world).await,

@@ -7,11 +7,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use pando_types::command::NewNode;
-use pando_types::request::{InodeQuery, ListSnapshots, MoveReplica, Partial, ReadDir};
+use pando_types::request::{InodeQuery, ListSnapshots, Partial, ReadDir};
 use pando_types::{Command, Errno, Generation, InodeId, Reply, ShardId};
 use tokio::time::Instant;
 
 use crate::client::{Client, name};
+use crate::mounts::cluster::SimCluster;
 use crate::net::Rates;
 use crate::private_names::create;
 use crate::scenarios::Scenario;
@@ -114,7 +115,10 @@ pub async fn snapshots_during_a_chain(world: Arc<World>) {
         }
         makers
     });
-    faults::crashes(&world, 2).await;
+    for _ in 0..2 {
+        faults::reshape(&world).await;
+        faults::crashes(&world, 1).await;
+    }
     let makers = with_timeout("the chain", making).await.unwrap();
     let (mut taker, taken) = with_timeout("snapshots", taking).await.unwrap();
     faults::repair_all(&world).await;
@@ -136,19 +140,11 @@ pub async fn snapshots_during_a_chain(world: Arc<World>) {
 
 /// While all replicas of a shard are down, a snapshot fails quickly and leaves nothing behind.
 pub async fn snapshot_with_unreachable_shard(world: Arc<World>) {
-    world.start_cluster(6, 2).await;
-    let replicas = |map: &pando_types::shard_map::ShardMap, shard| map.shard(ShardId(shard)).unwrap().replicas.clone();
-    loop {
-        let map = world.map().await;
-        let (first, second) = (replicas(&map, 0), replicas(&map, 1));
-        let Some(from) = second.iter().find(|node| first.contains(node)).copied() else { break };
-        let to = *world.nodes().iter().find(|node| !first.contains(node) && !second.contains(node)).unwrap();
-        world.ask_leader(ShardId(0), MoveReplica { shard: ShardId(1), from, to }).await;
-        world.wait_until_stable(3).await;
-    }
+    // Shards 0 and 1 have no node in common.
+    SimCluster::start(world.clone(), 6, 6).await;
     let mut client = Client::new(&world, 0).await;
     assert!(take(&mut client, "before").await.is_some());
-    let away = replicas(&world.map().await, 1);
+    let away = world.map().await.shards[1].replicas.clone();
     away.iter().for_each(|node| world.crash(*node));
     let begun = Instant::now();
     assert_eq!(take(&mut client, "one").await, None);

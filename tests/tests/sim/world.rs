@@ -109,6 +109,7 @@ impl World {
     pub fn new(seed: u64, dir: &Path, store: Store) -> World {
         let random = Random::new(seed, "world");
         let (net, (alive, operates)) = (Net::new(seed), watch::channel(true));
+        net.set_program(OPERATOR, FeatureLevel::NEWEST);
         // Flush so often that a replica that was down needs an image.
         let options = RaftOptions { flush_entries: random.between(20, 120), ..RaftOptions::default() };
         World {
@@ -468,7 +469,7 @@ impl World {
                 };
                 nodes == shard.replicas && nodes.len() == replicas && held.iter().all(agree)
             });
-            if settled && all == before {
+            if settled && all == before && map.placement.merging.is_empty() {
                 return map;
             }
             assert!(begun.elapsed() < TIMEOUT, "the cluster does not become stable: {map:?} {all:?}");

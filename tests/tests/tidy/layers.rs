@@ -145,7 +145,7 @@ pub const LAYERS: &[Layer] = &[
             "copies report retry",
             "cluster_choice leases recall_handler snapshot_inodes",
             "boot_clock change_record clock fragments held_back holdings link_rounds previous_session project_presence reply router session snapshot_access",
-            "avoided_servers mount_state",
+            "avoided_servers mount_state outages",
         ],
     },
     Layer {
@@ -198,7 +198,16 @@ pub const LAYERS: &[Layer] = &[
     Layer {
         folder: "lib/engine",
         imports: "types",
-        floors: &["engine", "ops", "digest fsck txn", "read", "intent_locks", "keys", "error", "access effect kv"],
+        floors: &[
+            "engine",
+            "ops",
+            "digest fsck merge txn",
+            "read",
+            "intent_locks",
+            "keys",
+            "error",
+            "access effect kv",
+        ],
     },
     Layer {
         folder: "lib/segments",
@@ -218,7 +227,7 @@ pub const LAYERS: &[Layer] = &[
             "withdrawn",
             "backup error pando_attributes status",
             "attr comparison extent file_lock shard_map",
-            "codec",
+            "codec placement reach slot_blocks",
             "format",
             "backup_settings epoch hash ids input level limits",
         ],

@@ -33,3 +33,20 @@ fn delayed_declaration_neither_replaces_a_later_one_nor_opens_a_session() {
     assert_eq!(world.lead(declare(3, present)), Reply::Refused(Errno::ESTALE));
     assert_eq!(recorded(&world), None);
 }
+
+#[test]
+fn ended_session_is_remembered_until_its_leaks_are_searched() {
+    let mut world = World::new();
+    let session = world.open_session();
+    world.lead(Command::CloseSession { session });
+    assert_eq!(world.lead(Command::JoinSession { session }), Reply::Refused(Errno::ESTALE));
+    let progress = |world: &World| {
+        let ended = read::ended_sessions(&world.view(), SHARD, session, 9).unwrap();
+        Vec::from_iter(ended.into_iter().map(|(id, record)| (id, record.swept_folders)))
+    };
+    assert_eq!(progress(&world), [(session, 0)]);
+    world.lead(Command::SweepSessions { sessions: vec![session], folders: 100 });
+    assert_eq!(progress(&world), [(session, 100)]);
+    world.lead(Command::SweepSessions { sessions: vec![session], folders: 256 });
+    assert_eq!(progress(&world), []);
+}

@@ -116,7 +116,7 @@ fn history_outside_snapshot_directories_is_unneeded() {
     write_all(&mut world);
     world.unlink(outside, "gone", Some(gone));
     let all = (Generation(0), Generation(u64::MAX));
-    let (idle, _) = read::unneeded_history(&world.view(), SHARD, all, None, 99).unwrap();
+    let idle = read::unneeded_history(&world.view(), SHARD, all, None, 99, &Default::default()).unwrap().records;
     let of = |record: &Vec<u8>| crate::keys::owner(&crate::keys::history::parse_index(record).unwrap().0).unwrap().0;
     let files: std::collections::BTreeSet<InodeId> = idle.iter().map(of).collect();
     assert_eq!(files, [outside, gone].into(), "a directory, and a file that is nowhere else");

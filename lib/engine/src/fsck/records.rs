@@ -1,10 +1,12 @@
 //! Checks the other records: orphans, file locks, history, snapshots, segments and sessions.
 
 use pando_types::limits::{SEGMENT_BYTES_MAX, SESSION_WINDOW_OPS};
-use pando_types::{Format, InodeId, Reply, SessionId, codec};
+use pando_types::{Format, InodeId, Reply, SessionId, SlotId, codec};
 
 use super::Check;
 use crate::error::{Corrupt, EngineError};
+use crate::keys::dentry::Dentry;
+use crate::keys::ended_session::EndedSession;
 use crate::keys::file_lock::FileLocks;
 use crate::keys::inode::{self, Head, Inode};
 use crate::keys::op_result::{self, OpResults};
@@ -12,7 +14,8 @@ use crate::keys::orphan::{self, Orphan};
 use crate::keys::segment::{self, Segment};
 use crate::keys::session::{self, Session};
 use crate::keys::{
-    detached, extent, foreign, history, logged, moving, note, owner, snapshot_name, snapshot_owner, snapshots,
+    detached, extent, foreign, history, logged, moving, note, owner, slot_link, snapshot_name, snapshot_owner,
+    snapshots,
 };
 use crate::kv::View;
 
@@ -174,6 +177,24 @@ impl<V: View> Check<'_, V> {
         // The id of a joined session is checked by the shard that opened it.
         let known = id.0 >> 32 != u64::from(self.shard.0) || (1..=given).contains(&(id.0 & u64::from(u32::MAX)));
         self.expect(known, || format!("session {id} was never opened"));
+        Ok(())
+    }
+
+    pub(super) fn ended_session(&mut self, rest: &[u8], value: &[u8]) -> Result<(), EngineError> {
+        let id = session::parse(rest)?;
+        EndedSession::decode(value)?;
+        let is_open = self.view.get(&session::key(self.shard, id))?.is_some();
+        self.expect(!is_open, || format!("session {id} has ended and is open"));
+        Ok(())
+    }
+
+    /// Checks that a slot has the link that one of its dentries needs.
+    pub(super) fn slot_link(&mut self, slot: SlotId, dentry: &[u8]) -> Result<(), EngineError> {
+        let link = Dentry::decode(dentry)?.slot_link();
+        let is_missing = link.slot != slot
+            && self.view.get(&slot_link::key(slot, link))?.is_none()
+            && self.view.get(&slot_link::complete_key(slot))?.is_some();
+        self.expect(!is_missing, || format!("slot {slot} names an inode of slot {} and has no link to it", link.slot));
         Ok(())
     }
 

@@ -2,18 +2,16 @@
 //!
 //! Key: shard, project u64. Value: version; inodes, bytes, reserved ids i64; steps begun, steps
 //! ended, roots met u64; the round's epoch, term, node and number u64; granted u8; inodes and bytes
-//! left u64. A missing record means zeros.
+//! left u64; in version 2 the anchor u32. A missing record means zeros.
 //! Invariant: over all shards, the usage equals that of the inodes that name the project, plus that
 //! of the decided cross-shard changes that are not finished.
 
 use pando_types::project::{Amount, Balance, Round, Tally};
-use pando_types::{Format, FormatVersion, NodeId, ProjectId, ShardId};
+use pando_types::{FeatureLevel, Format, NodeId, ProjectId, ShardId, SlotId};
 
 use super::layout::Fields;
 use super::{KeyKind, PREFIX_BYTES, of_shard};
 use crate::error::Corrupt;
-
-const VERSION: &FormatVersion = Format::Account.only();
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Account {
@@ -25,6 +23,9 @@ pub struct Account {
     pub is_granted: bool,
     /// How far the project and those below it may still grow in this shard. Removals add nothing.
     pub allowance: Amount,
+    /// The slot of the last inode that was booked. The figures follow it in a split, so that they
+    /// stay in a shard that the project needs anyway. Without one they follow the first slot.
+    pub anchor: Option<SlotId>,
 }
 
 pub fn key(shard: ShardId, project: ProjectId) -> Vec<u8> {
@@ -47,19 +48,27 @@ pub fn parse(key: &[u8]) -> Result<ProjectId, Corrupt> {
 }
 
 impl Account {
+    /// The same account without an allowance. A late grant of its round gives it none.
+    pub fn without_allowance(self) -> Account {
+        Account { is_granted: true, allowance: Amount::ZERO, ..self }
+    }
+
     pub fn encode(&self) -> Vec<u8> {
-        let Account { tally, round, is_granted, allowance } = self;
-        let mut value = vec![VERSION.number];
+        let Account { tally, round, is_granted, allowance, anchor } = self;
+        let level = if anchor.is_some() { FeatureLevel::REACH } else { FeatureLevel::PROJECTS };
+        let mut value = vec![Format::Account.at(level).number];
         value.extend([tally.used.inodes, tally.used.bytes, tally.reserved].into_iter().flat_map(i64::to_le_bytes));
         value.extend([tally.steps_begun, tally.steps_ended, tally.roots_met].into_iter().flat_map(u64::to_le_bytes));
         value.extend([round.epoch, round.term, round.node.0, round.number].into_iter().flat_map(u64::to_le_bytes));
         value.push(u8::from(*is_granted));
         value.extend([allowance.inodes, allowance.bytes].into_iter().flat_map(u64::to_le_bytes));
+        value.extend(anchor.iter().flat_map(|slot| slot.0.to_le_bytes()));
         value
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Account, Corrupt> {
         let mut fields = Fields::value(Format::Account, bytes)?;
+        let has_anchor = bytes[0] >= Format::Account.at(FeatureLevel::REACH).number;
         let account = Account {
             tally: Tally {
                 used: Balance { inodes: fields.i64()?, bytes: fields.i64()? },
@@ -76,6 +85,7 @@ impl Account {
             },
             is_granted: fields.u8()? != 0,
             allowance: Amount { inodes: fields.u64()?, bytes: fields.u64()? },
+            anchor: if has_anchor { Some(SlotId(fields.u32()?)) } else { None },
         };
         fields.end()?;
         Ok(account)

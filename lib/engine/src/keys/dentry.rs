@@ -4,6 +4,7 @@
 //! a listing needs no inode.
 
 use pando_types::fragments::{Cut, MovedName};
+use pando_types::reach::SlotLink;
 use pando_types::{FileKind, FileName, Format, FormatVersion, Generation, InodeId};
 
 use super::layout::Fields;
@@ -63,6 +64,11 @@ pub fn moved(key: &[u8], value: &[u8]) -> Result<MovedName, Corrupt> {
 }
 
 impl Dentry {
+    /// The link that this entry needs if its directory is in another slot.
+    pub fn slot_link(&self) -> SlotLink {
+        SlotLink { slot: self.inode.slot(), has_directories: self.kind == FileKind::Directory }
+    }
+
     pub fn encode(&self) -> Vec<u8> {
         let mut value = Vec::with_capacity(18);
         value.extend_from_slice(&[VERSION.number, self.kind as u8]);

@@ -55,6 +55,9 @@ fn rewrite(kind: KeyKind, level: FeatureLevel, bytes: &[u8]) -> Result<Vec<u8>, 
         KeyKind::Note => note::encode(&note::decode(bytes)?),
         KeyKind::Logged => logged::encode(logged::decode(bytes)?),
         KeyKind::AccessKey => access_key::encode(&access_key::decode(bytes)?),
+        KeyKind::SlotLink => slot_link::encode(),
+        KeyKind::Frozen => frozen::encode(frozen::decode(bytes)?),
+        KeyKind::EndedSession => ended_session::EndedSession::decode(bytes)?.encode(),
         KeyKind::Level => level::encode(level::decode(bytes)?),
     })
 }

@@ -52,6 +52,22 @@ impl Slots {
         self.0.is_empty()
     }
 
+    /// The number of slots.
+    pub fn count(&self) -> u32 {
+        self.0.iter().map(|(first, last)| last.0 - first.0 + 1).sum()
+    }
+
+    /// The slot that has `index` others before it.
+    pub fn nth(&self, mut index: u32) -> Option<SlotId> {
+        for (first, last) in &self.0 {
+            match index.checked_sub(last.0 - first.0 + 1) {
+                Some(left) => index = left,
+                None => return Some(SlotId(first.0 + index)),
+            }
+        }
+        None
+    }
+
     /// Whether the set contains every slot.
     pub fn is_all(&self) -> bool {
         self.0 == [(SlotId(0), SlotId(SlotId::COUNT - 1))]

@@ -20,6 +20,14 @@ pub enum AnyView<'a> {
 }
 
 impl AnyKv {
+    /// About how much room the keys of `[from, to)` take. Reads none of them from a disk.
+    pub fn approximate_bytes(&self, from: &[u8], to: &[u8]) -> u64 {
+        match self {
+            AnyKv::Rocks(kv) => kv.approximate_bytes(from, to),
+            AnyKv::Mem(kv) => kv.bytes(from, to),
+        }
+    }
+
     /// The write error after which the store must be opened again, if there was one.
     pub fn failure(&self) -> Option<&str> {
         match self {

@@ -54,6 +54,11 @@ impl MemKv {
         }
     }
 
+    /// The bytes of the keys and values of `[from, to)`.
+    pub fn bytes(&self, from: &[u8], to: &[u8]) -> u64 {
+        self.lock().map.range(from.to_vec()..to.to_vec()).map(|(key, value)| (key.len() + value.len()) as u64).sum()
+    }
+
     /// How many keys have been read or written.
     pub fn keys_used(&self) -> u64 {
         self.keys_used.load(Ordering::Relaxed)

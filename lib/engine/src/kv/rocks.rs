@@ -63,6 +63,11 @@ impl RocksKv {
         RocksKv { run_blocking, ..self }
     }
 
+    /// About how many bytes of table files the keys of `[from, to)` take.
+    pub fn approximate_bytes(&self, from: &[u8], to: &[u8]) -> u64 {
+        self.db.get_approximate_sizes(&[rocksdb::Range::new(from, to)]).into_iter().sum()
+    }
+
     /// The write error after which the store must be opened again, if there was one.
     pub fn failure(&self) -> Option<&str> {
         self.failure.get().map(String::as_str)

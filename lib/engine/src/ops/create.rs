@@ -74,7 +74,7 @@ pub(super) fn create_as<V: View>(txn: &mut Txn<'_, V>, create: &Create, identity
     } else {
         let head = inode.head;
         // The shard that spends the allowance also books the inode, so that no round can miss it.
-        txn.book(head.project, head.charge().into())?;
+        txn.book(head.project, create.parent, head.charge().into())?;
         txn.remote.step(Step::InsertDirectory { inode: id, record: inode.encode(), xattrs: inherited.xattrs() });
         head
     };

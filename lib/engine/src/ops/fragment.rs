@@ -9,12 +9,13 @@ use pando_types::command::{AttrChange, SetTime};
 use pando_types::fragments::{Cut, Fragments, MovedName};
 use pando_types::intent::{Step, Want};
 use pando_types::limits::ANCESTORS_PER_RENAME_MAX;
+use pando_types::reach::SlotLink;
 use pando_types::{Errno, FileKind, Format, FormatVersion, InodeId, Reply, SlotId, codec};
 
 use super::names::{self, DentryPosition};
 use super::{OpError, acl, setattr, xattr};
 use crate::error::{Corrupt, EngineError};
-use crate::keys::dentry::{self, Dentry};
+use crate::keys::dentry;
 use crate::keys::inode::{HAS_DEFAULT_ACL, Head, IS_FRAGMENT, IS_FRAGMENTED, Inode};
 use crate::keys::moving;
 use crate::kv::View;
@@ -51,6 +52,7 @@ pub(super) fn fragment<V: View>(txn: &mut Txn<'_, V>, id: InodeId, slots: &[Slot
     let record = empty_fragment(id, &Head { birth: txn.generation(), ..head });
     let acl = if head.flags & HAS_DEFAULT_ACL != 0 { xattr::get(txn, id, DEFAULT_XATTR)? } else { None };
     for part in &parts {
+        txn.link_slots(id, SlotLink { slot: part.slot(), has_directories: true });
         if txn.owns(part.slot()) {
             txn.insert(*part, record.clone())?;
             acl.iter().try_for_each(|acl| xattr::put(txn, *part, DEFAULT_XATTR, acl))?;
@@ -128,9 +130,8 @@ pub(super) fn take<V: View>(
         }
     }
     for (part, names) in receivers {
-        let birth = txn.generation();
         for MovedName { name, inode, kind } in names {
-            txn.put(dentry::key(part, name), Dentry { inode: *inode, kind: *kind, birth }.encode());
+            names::put_dentry(txn, DentryPosition { parent: part, name }, *inode, *kind);
         }
         let subdirectories = names.iter().filter(|moved| moved.kind == FileKind::Directory).count();
         let fragment = txn.inode_mut(part)?;
@@ -198,7 +199,7 @@ pub(super) fn check_not_moved<V: View>(txn: &mut Txn<'_, V>, position: DentryPos
 }
 
 /// The map of a directory of this shard, if it is fragmented.
-fn own_map<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<Option<Fragments>, EngineError> {
+pub(super) fn own_map<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<Option<Fragments>, EngineError> {
     Ok(txn.inode(id)?.map(Inode::map).transpose()?.flatten())
 }
 

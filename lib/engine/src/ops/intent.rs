@@ -192,7 +192,7 @@ fn insert_directory<V: View>(
     let mut new = Inode::decode(record)?;
     new.head.birth = txn.generation();
     // The coordinator has booked the directory already.
-    txn.book(new.head.project, -Balance::from(new.head.charge()))?;
+    txn.book(new.head.project, inode, -Balance::from(new.head.charge()))?;
     txn.insert(inode, new)?;
     xattrs.iter().try_for_each(|(name, value)| xattr::put(txn, inode, name, value))
 }

@@ -108,6 +108,7 @@ pub(super) fn put_dentry<V: View>(txn: &mut Txn<'_, V>, position: DentryPosition
         return txn.remote.step(Step::PutDentry { parent: position.parent, name: position.name.clone(), inode, kind });
     }
     let dentry = Dentry { inode, kind, birth: txn.generation() };
+    txn.link_slots(position.parent, dentry.slot_link());
     txn.put(dentry::key(position.parent, position.name), dentry.encode());
 }
 
@@ -254,9 +255,36 @@ pub(super) fn is_within<V: View>(txn: &mut Txn<'_, V>, id: InodeId, ancestor: In
         if head.flags & DETACHED != 0 {
             return Err(Errno::ENOENT.into());
         }
+        if leaves_tenant_shard(txn, at, &head) && is_below(txn, ancestor, at)? {
+            return Ok(false);
+        }
         at = head.parent;
     }
     Err(Errno::ELOOP.into())
+}
+
+/// Whether a directory is a tenant's root whose path goes on in another shard. A rename within the
+/// tenant need not ask that shard, because a tree with such a root is never detached.
+fn leaves_tenant_shard<V: View>(txn: &Txn<'_, V>, id: InodeId, head: &Head) -> bool {
+    txn.level() >= pando_types::FeatureLevel::REACH
+        && head.parent != InodeId::ROOT
+        && !txn.owns(head.parent.slot())
+        && txn.projects().tenant_of(head.project).is_some_and(|(tenant, _)| tenant.directory() == id)
+}
+
+fn is_below<V: View>(txn: &mut Txn<'_, V>, id: InodeId, top: InodeId) -> Result<bool, OpError> {
+    let mut at = id;
+    for _ in 0..pando_types::limits::ANCESTORS_PER_RENAME_MAX {
+        if at == top || at == InodeId::ROOT {
+            break;
+        }
+        let head = stable_head(txn, at)?;
+        if head.flags & DETACHED != 0 {
+            break;
+        }
+        at = head.parent;
+    }
+    Ok(at == top)
 }
 
 /// The head of a directory. Its parent does not change before this change is decided.

@@ -53,6 +53,9 @@ pub(super) fn end<V: View>(txn: &mut Txn<'_, V>, directory: InodeId) -> Result<(
 /// Replaces a directory's reservation, in its record and in the accounts.
 pub(super) fn store<V: View>(txn: &mut Txn<'_, V>, directory: InodeId, new: Reservation) -> Result<(), EngineError> {
     let old = load(txn, directory)?;
+    // Both accounts get their anchor.
+    txn.book(old.project, directory, Default::default())?;
+    txn.book(new.project, directory, Default::default())?;
     txn.tally(old.project, |tally| tally.reserved = tally.reserved.saturating_sub_unsigned(old.count))?;
     txn.tally(new.project, |tally| tally.reserved = tally.reserved.saturating_add_unsigned(new.count))?;
     if new.count > 0 {

@@ -104,7 +104,7 @@ pub(super) fn set_project<V: View>(
     project: ProjectId,
     cause: ProjectId,
 ) -> Result<(), EngineError> {
-    move_charge(txn, head.project, project, head.charge().into())?;
+    move_charge(txn, id, head.project, project, head.charge().into())?;
     if txn.owns(id.slot()) {
         return write_project(txn, id, project, cause);
     }
@@ -125,19 +125,20 @@ pub(super) fn finish_step<V: View>(
     let head = names::existing_head(txn, id)?;
     let mut change = Balance::from(Amount::bytes(head.allocated));
     change += -Balance::from(Amount::bytes(booked_bytes));
-    move_charge(txn, head.project, project, change)?;
+    move_charge(txn, id, head.project, project, change)?;
     write_project(txn, id, project, cause)?;
     txn.tally(cause, |tally| tally.steps_ended += 1)
 }
 
 fn move_charge<V: View>(
     txn: &mut Txn<'_, V>,
+    id: InodeId,
     from: ProjectId,
     to: ProjectId,
     charge: Balance,
 ) -> Result<(), EngineError> {
-    txn.book(from, -charge)?;
-    txn.book(to, charge)
+    txn.book(from, id, -charge)?;
+    txn.book(to, id, charge)
 }
 
 fn write_project<V: View>(

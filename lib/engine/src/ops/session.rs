@@ -2,10 +2,12 @@
 
 use pando_types::caller::TenantId;
 use pando_types::holdings::Declaration;
-use pando_types::{Errno, Reply, SessionId};
+use pando_types::limits::STORE_FOLDERS;
+use pando_types::{Errno, FeatureLevel, Reply, SessionId};
 
 use super::OpError;
 use crate::effect::Effect;
+use crate::keys::ended_session::{self, EndedSession};
 use crate::kv::View;
 use crate::txn::Txn;
 
@@ -36,12 +38,16 @@ pub(super) fn skip<V: View>(txn: &mut Txn<'_, V>, count: u32) -> Reply {
     Reply::Done
 }
 
-/// Registers a session that another shard has opened.
+/// Registers a session that another shard has opened. The reply is ESTALE if it has ended here.
 pub(super) fn join<V: View>(txn: &mut Txn<'_, V>, session: SessionId) -> Result<Reply, OpError> {
     if session == SessionId::LEADER {
         return Err(Errno::EINVAL.into());
     }
     if !txn.session_alive(session)? {
+        if txn.level() >= FeatureLevel::ENDED_SESSIONS && txn.get(&ended_session::key(txn.shard(), session))?.is_some()
+        {
+            return Ok(Reply::Refused(Errno::ESTALE));
+        }
         txn.join_session(session);
         txn.effect(Effect::SessionOpened(session));
     }
@@ -62,6 +68,22 @@ pub(super) fn close<V: View>(txn: &mut Txn<'_, V>, session: SessionId) -> Result
     if session == SessionId::LEADER || !txn.close_session(session)? {
         return Ok(Reply::Done);
     }
+    if txn.level() >= FeatureLevel::ENDED_SESSIONS {
+        txn.put(ended_session::key(txn.shard(), session), EndedSession { time: txn.now(), swept_folders: 0 }.encode());
+    }
     txn.effect(Effect::SessionClosed(session));
+    Ok(Reply::Done)
+}
+
+/// Records the progress of the search for leaks, or forgets ended sessions.
+pub(super) fn sweep<V: View>(txn: &mut Txn<'_, V>, sessions: &[SessionId], folders: u16) -> Result<Reply, OpError> {
+    for session in sessions {
+        let key = ended_session::key(txn.shard(), *session);
+        if folders >= STORE_FOLDERS {
+            txn.delete(key);
+        } else if let Some(value) = txn.get(&key)? {
+            txn.put(key, EndedSession { swept_folders: folders, ..EndedSession::decode(&value)? }.encode());
+        }
+    }
     Ok(Reply::Done)
 }

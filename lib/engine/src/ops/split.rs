@@ -2,15 +2,16 @@
 //!
 //! The new shard gets a state, its slots, the feature level, the list of snapshots, and a copy of
 //! all sessions and replies, because retries will go to it.
-//! It gets the table of projects, but no account and no allowance: only their sums matter.
+//! It gets the table of projects, and the accounts that are anchored in its slots.
 //! Invariant: a slot has one owner.
 
-use crate::keys::{after, detached, level, op_result, projects, session, snapshots};
+use crate::keys::{account, after, detached, ended_session, level, op_result, projects, session, snapshots};
 use pando_types::{Errno, FeatureLevel, Reply, ShardId, SlotId};
 
 use super::OpError;
 use crate::effect::Effect;
 use crate::error::EngineError;
+use crate::keys::account::Account;
 use crate::keys::shard::{self, ShardState};
 use crate::keys::slots::{self, Slots};
 use crate::keys::usage::SlotUsage;
@@ -37,6 +38,9 @@ pub(super) fn split<V: View>(
     }
     txn.stage_sessions();
     copy_sessions(txn, new)?;
+    if txn.level() >= FeatureLevel::REACH {
+        move_accounts(txn, new, &moved)?;
+    }
     let SlotUsage { inodes, bytes } = subtract_usage(txn, &moved)?;
     txn.put(shard::state_key(new), ShardState { sessions: 0, inodes, bytes, ..txn.state() }.encode());
     if txn.level() > FeatureLevel::FIRST {
@@ -57,12 +61,32 @@ pub(super) fn split<V: View>(
     Ok(Reply::Done)
 }
 
+/// Also ends all allowances, because the project may need neither of the two shards.
+fn move_accounts<V: View>(txn: &mut Txn<'_, V>, new: ShardId, moved: &Slots) -> Result<(), EngineError> {
+    let first_slot = txn.slots().nth(0);
+    for project in txn.projects().clone().rows.keys() {
+        let own = txn.account(*project)?;
+        if *own == Account::default() {
+            continue;
+        }
+        *own = own.without_allowance();
+        if own.anchor.or(first_slot).is_some_and(|anchor| moved.has(anchor)) {
+            let value = own.encode();
+            *own = Account { tally: Default::default(), anchor: None, ..*own };
+            txn.put(account::key(new, *project), value);
+        }
+    }
+    Ok(())
+}
+
 /// Copies all sessions and stored replies to the new shard.
 fn copy_sessions<V: View>(txn: &mut Txn<'_, V>, new: ShardId) -> Result<(), EngineError> {
     let own = txn.shard();
-    for (from, to) in
-        [(session::prefix(own), session::prefix(new)), (op_result::shard_prefix(own), op_result::shard_prefix(new))]
-    {
+    for (from, to) in [
+        (session::prefix(own), session::prefix(new)),
+        (op_result::shard_prefix(own), op_result::shard_prefix(new)),
+        (ended_session::prefix(own), ended_session::prefix(new)),
+    ] {
         let records = txn.scan(&from, &after(&from), usize::MAX, |key, value| Ok((key.to_vec(), value.to_vec())))?;
         for (key, value) in records {
             txn.put([&to, &key[from.len()..]].concat(), value);

@@ -14,6 +14,7 @@ use pando_types::{
 };
 
 use crate::error::{Corrupt, ReadError};
+use crate::keys::ended_session::{self, EndedSession};
 use crate::keys::segment::DeadSegment;
 use crate::keys::shard::{self, ShardState};
 use crate::keys::slots::{self, Slots};
@@ -68,6 +69,18 @@ pub fn session_times(view: &impl View, shard: ShardId) -> Result<Vec<(SessionId,
     let prefix = session::prefix(shard);
     collect(view, &prefix, &after(&prefix), usize::MAX, |key, value| {
         Ok((session::parse(&key[PREFIX_BYTES..])?, session::Session::decode(value)?.opened))
+    })
+}
+
+/// Up to `limit` ended sessions from `first` on, in order.
+pub fn ended_sessions(
+    view: &impl View,
+    shard: ShardId,
+    first: SessionId,
+    limit: usize,
+) -> Result<Vec<(SessionId, EndedSession)>, ReadError> {
+    collect(view, &ended_session::key(shard, first), &after(&ended_session::prefix(shard)), limit, |key, value| {
+        Ok((session::parse(&key[PREFIX_BYTES..])?, EndedSession::decode(value)?))
     })
 }
 
@@ -233,24 +246,14 @@ pub fn usage(view: &impl View, slot: SlotId) -> Result<SlotUsage, ReadError> {
     Ok(view.get(&usage::key(slot))?.map(|value| SlotUsage::decode(&value)).transpose()?.unwrap_or_default())
 }
 
-/// The highest slots of a shard that hold about half of its inodes. Each slot up to `spread` counts
-/// one extra, because new directories go there. Empty if only one slot counts.
-pub fn upper_half_slots(view: &impl View, shard: ShardId, spread: SlotId) -> Result<Slots, ReadError> {
-    let all = slots(view, shard)?;
-    let mut weights: BTreeMap<SlotId, u64> =
-        (0..=spread.0).map(SlotId).filter(|slot| all.has(*slot)).map(|slot| (slot, 1)).collect();
+/// The usage of each of a shard's slots that has records.
+pub fn slot_usages(view: &impl View, shard: ShardId) -> Result<BTreeMap<SlotId, SlotUsage>, ReadError> {
+    let mut usages = BTreeMap::new();
     each_slot(view, shard, |slot| {
-        *weights.entry(slot).or_default() += usage(view, slot)?.inodes;
+        usages.insert(slot, usage(view, slot)?);
         Ok(true)
     })?;
-    let sum: u64 = weights.values().sum();
-    let mut before = 0;
-    let cut = weights.into_iter().find(|(_, weight)| {
-        let found = before > 0 && (before + weight / 2) * 2 >= sum;
-        before += weight;
-        found
-    });
-    Ok(cut.map_or(Slots::default(), |(slot, _)| all.intersection(&Slots::of([(slot, SlotId(u32::MAX))]))))
+    Ok(usages)
 }
 
 /// The snapshots of these directories, or all if none is named, by directory and name; in the state
@@ -338,7 +341,7 @@ pub fn segments_in_use(view: &impl View, shard: ShardId, segments: &[SegmentId])
 }
 
 /// Up to `limit` records of a range, parsed from key and value.
-pub(super) fn collect<T>(
+pub(crate) fn collect<T>(
     view: &impl View,
     from: &[u8],
     to: &[u8],

@@ -1,16 +1,17 @@
 //! Finds the history records that no snapshot needs.
 //!
 //! A snapshot needs a record if the version was current in its generation and the inode was below
-//! its directory. Ancestors in other shards are not read: in that case the record stays until the
-//! snapshot is deleted.
+//! its directory. The caller asks other shards about the ancestors there, and the record stays
+//! until it has their answers.
 //! Invariant: the records of all inodes in a snapshot's tree, including their ancestors in it, are
 //! kept.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::{ControlFlow, RangeInclusive};
 
 use pando_types::limits::ANCESTORS_PER_RENAME_MAX;
-use pando_types::{Generation, InodeId, ShardId, Snapshot, Snapshots};
+use pando_types::request::PastPlace;
+use pando_types::{Errno, Generation, InodeId, ShardId, Snapshot, Snapshots};
 
 use super::SnapshotView;
 use super::admin::{each_slot, slots, snapshots};
@@ -27,28 +28,56 @@ type Keys = Vec<Vec<u8>>;
 /// Most records examined in one call, which cannot be interrupted: a few seconds of work.
 const RECORDS_PER_CALL_MAX: usize = 100_000;
 
-/// Up to `limit` unneeded versions that ended in the generations `[from, to)`, after `cursor`, as
-/// keys for [`pando_types::Command::DropHistory`]. Also returns the next cursor if there may be
-/// more.
+/// For directories of other shards, whether they were in the tree of a snapshot.
+pub type KnownPlaces = BTreeMap<(Snapshot, InodeId), bool>;
+
+/// One page of the search for unneeded history.
+#[derive(Debug, Default)]
+pub struct UnneededHistory {
+    /// Keys for [`pando_types::Command::DropHistory`].
+    pub records: Keys,
+    /// Where the search goes on, if there may be more.
+    pub cursor: Option<Vec<u8>>,
+    /// Records were kept because the places of these directories are not known.
+    pub unknown: BTreeSet<(Snapshot, InodeId)>,
+}
+
+/// Up to `limit` unneeded versions that ended in the generations `[from, to)`, after `cursor`.
 pub fn unneeded_history(
     view: &impl View,
     shard: ShardId,
     (from, to): (Generation, Generation),
     cursor: Option<&[u8]>,
     limit: usize,
-) -> Result<(Keys, Option<Vec<u8>>), ReadError> {
+    known: &KnownPlaces,
+) -> Result<UnneededHistory, ReadError> {
     let mut needs = SnapshotNeeds::new(view, shard, snapshots(view, shard)?)?;
-    let (mut idle, mut looked, mut last) = (Vec::new(), 0, None);
+    needs.known.clone_from(known);
+    let mut page = UnneededHistory::default();
+    let mut looked = 0;
     each_change(view, shard, (from, to), cursor, |key| {
         if !needs.has(key)? {
-            idle.push(key.to_vec());
+            page.records.push(key.to_vec());
         }
         looked += 1;
-        let continues = idle.len() < limit && looked < RECORDS_PER_CALL_MAX;
-        last = (!continues).then(|| key.to_vec());
+        let continues = page.records.len() < limit && needs.unknown.len() < limit && looked < RECORDS_PER_CALL_MAX;
+        page.cursor = (!continues).then(|| key.to_vec());
         Ok(continues)
     })?;
-    Ok((idle, last))
+    Ok(UnneededHistory { unknown: needs.unknown, ..page })
+}
+
+/// Where directories of this shard were. EAGAIN if it has not ended the generation of a snapshot.
+pub fn past_places(
+    view: &impl View,
+    shard: ShardId,
+    directories: &[(Snapshot, InodeId)],
+) -> Result<Vec<PastPlace>, ReadError> {
+    let mut needs = SnapshotNeeds::new(view, shard, snapshots(view, shard)?)?;
+    if directories.iter().any(|(snapshot, _)| snapshot.generation > needs.snapshots.upto) {
+        return Err(Errno::EAGAIN.into());
+    }
+    directories.iter().map(|(snapshot, directory)| needs.place(*snapshot, *directory)).collect()
 }
 
 /// Calls `visit` with each index key of the generations `[from, to)` after `cursor`, until it
@@ -82,13 +111,24 @@ pub(super) struct SnapshotNeeds<'v, V: View> {
     view: &'v V,
     slots: Slots,
     snapshots: Snapshots,
-    /// The cached results of `was_within`.
-    within: HashMap<(Generation, InodeId), bool>,
+    /// The cached results of `place`.
+    within: HashMap<(Generation, InodeId), PastPlace>,
+    known: KnownPlaces,
+    has_guessed: bool,
+    unknown: BTreeSet<(Snapshot, InodeId)>,
 }
 
 impl<'v, V: View> SnapshotNeeds<'v, V> {
     pub fn new(view: &'v V, shard: ShardId, snapshots: Snapshots) -> Result<Self, ReadError> {
-        Ok(SnapshotNeeds { view, slots: slots(view, shard)?, snapshots, within: HashMap::new() })
+        Ok(SnapshotNeeds {
+            view,
+            slots: slots(view, shard)?,
+            snapshots,
+            within: HashMap::new(),
+            known: KnownPlaces::new(),
+            unknown: BTreeSet::new(),
+            has_guessed: false,
+        })
     }
 
     /// The newest snapshot of these generations that has a file in its tree.
@@ -123,16 +163,20 @@ impl<'v, V: View> SnapshotNeeds<'v, V> {
         let first = self.snapshots.live.partition_point(|snapshot| snapshot.generation < birth);
         let covering: Vec<Snapshot> =
             self.snapshots.live[first..].iter().take_while(|snapshot| snapshot.generation <= last).copied().collect();
+        let mut may_be_needed = false;
         for snapshot in covering {
+            self.has_guessed = false;
             let was_in = match dentry::is_key(&record) {
                 true => self.was_within(snapshot, inode)?,
                 false => self.was_in(snapshot, inode)?,
             };
-            if was_in {
+            // After a guess it goes on, so that the caller asks about all snapshots at once.
+            if was_in && !self.has_guessed {
                 return Ok(true);
             }
+            may_be_needed |= was_in;
         }
-        Ok(false)
+        Ok(may_be_needed)
     }
 
     /// Whether one of a file's names was in a snapshot's directory, or below it.
@@ -154,27 +198,44 @@ impl<'v, V: View> SnapshotNeeds<'v, V> {
     /// Whether a directory was the snapshot's directory or below it. True if this shard cannot
     /// tell.
     fn was_within(&mut self, snapshot: Snapshot, directory: InodeId) -> Result<bool, ReadError> {
+        Ok(match self.place(snapshot, directory)? {
+            PastPlace::Inside => true,
+            PastPlace::Outside => false,
+            // Only a removed tree is outside a snapshot of the root.
+            PastPlace::Below(_) if snapshot.directory == InodeId::ROOT => true,
+            PastPlace::Below(ancestor) => self.known.get(&(snapshot, ancestor)).copied().unwrap_or_else(|| {
+                self.unknown.insert((snapshot, ancestor));
+                self.has_guessed = true;
+                true
+            }),
+        })
+    }
+
+    fn place(&mut self, snapshot: Snapshot, directory: InodeId) -> Result<PastPlace, ReadError> {
         let (past, mut at, mut path) = (SnapshotView::new(self.view, snapshot.generation), directory, Vec::new());
         let found = loop {
             if at == snapshot.directory {
-                break true;
+                break PastPlace::Inside;
             }
             // The parent of a file without a name is 0.
             if at == InodeId::ROOT || at == InodeId(0) {
-                break false;
+                break PastPlace::Outside;
             }
-            if !self.slots.has(at.slot()) || path.len() >= ANCESTORS_PER_RENAME_MAX {
-                break true;
+            if !self.slots.has(at.slot()) {
+                break PastPlace::Below(at);
+            }
+            if path.len() >= ANCESTORS_PER_RENAME_MAX {
+                break PastPlace::Inside;
             }
             if let Some(known) = self.within.get(&(snapshot.generation, at)) {
                 break *known;
             }
             path.push(at);
-            let Some(value) = past.get(&inode::key(at))? else { break false };
+            let Some(value) = past.get(&inode::key(at))? else { break PastPlace::Outside };
             let (head, _) = Head::decode(&value)?;
             // A detached directory names the root as its parent, but is in no tree.
             if head.is_dir() && head.flags & inode::DETACHED != 0 {
-                break false;
+                break PastPlace::Outside;
             }
             at = head.parent;
         };

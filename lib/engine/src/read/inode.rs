@@ -80,6 +80,12 @@ pub fn is_unfragmented_directory(view: &impl View, inode: InodeId) -> Result<boo
     Ok(head.is_some_and(|head| head.is_dir() && !head.is_fragmented() && head.directory(inode) == inode))
 }
 
+/// Whether the inode exists and is a fragment.
+pub fn is_fragment(view: &impl View, inode: InodeId) -> Result<bool, ReadError> {
+    let Some(value) = view.get(&inode::key(inode))? else { return Ok(false) };
+    Ok(Head::decode(&value)?.0.directory(inode) != inode)
+}
+
 /// The fixed part alone.
 pub(super) fn head(view: &impl View, inode: InodeId) -> Result<Head, ReadError> {
     let value = view.get(&inode::key(inode))?.ok_or(Errno::ENOENT)?;

@@ -7,7 +7,7 @@ use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
 use pando_types::project::{Balance, Tally};
-use pando_types::{ProjectId, Projects};
+use pando_types::{FeatureLevel, InodeId, ProjectId, Projects};
 
 use super::Txn;
 use crate::error::EngineError;
@@ -54,9 +54,18 @@ impl<V: View> Txn<'_, V> {
         Ok(())
     }
 
-    /// Adds to the usage of a project.
-    pub fn book(&mut self, project: ProjectId, change: Balance) -> Result<(), EngineError> {
-        self.tally(project, |tally| tally.used += change)
+    /// Adds to the usage of a project, because of an inode in its tree.
+    pub fn book(&mut self, project: ProjectId, inode: InodeId, change: Balance) -> Result<(), EngineError> {
+        if self.projects.get(project).is_none() {
+            return Ok(());
+        }
+        let is_anchor = self.level >= FeatureLevel::REACH && self.owns(inode.slot());
+        let account = self.account(project)?;
+        account.tally.used += change;
+        if is_anchor {
+            account.anchor = Some(inode.slot());
+        }
+        Ok(())
     }
 
     /// A transaction over this one, whose changes are thrown away. It can try a change of files.

@@ -15,7 +15,7 @@ use crate::shards::Shards;
 
 const TIME: Timestamp = Timestamp(0);
 const SLOTS: u32 = 4;
-const STEPS: u64 = 150;
+const STEPS: u64 = 220;
 
 struct Run {
     shards: Shards,
@@ -127,6 +127,10 @@ impl Run {
             return;
         };
         let Some(answers) = self.rounds.get_mut(&round) else { return };
+        // As in `ChangeAllowance`: a shard that has split since may have given its account away.
+        if at == 0 && answers.len() != self.shards.engines.len() {
+            return;
+        }
         answers[at] = Some(tally.used.inodes);
         let Some(used) = answers.iter().copied().sum::<Option<i64>>() else { return };
         let mut free = self.limit.saturating_sub(used as u64);

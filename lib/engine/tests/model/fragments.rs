@@ -135,7 +135,14 @@ impl Shards {
         command
     }
 
-    /// Sometimes fragments a directory, and sometimes moves some names.
+    fn unfragment(&self, directory: InodeId, map: &Fragments) -> Command {
+        let entries = map.parts.iter().flat_map(|part| read::names_upto(&self.kv.view(), *part, &Cut::End).unwrap());
+        let mut names = Vec::from_iter(entries.map(|entry| entry.name));
+        names.sort();
+        Command::Unfragment { directory, names }
+    }
+
+    /// Sometimes fragments a directory or merges its fragments, and sometimes moves some names.
     pub fn move_some(&mut self, time: Timestamp, model: &Model) {
         // The root does not exist before the first command.
         if !self.engines[0].slots().is_empty() && self.random.one_in(30) {
@@ -144,7 +151,10 @@ impl Shards {
             let directories: Vec<InodeId> = model.nodes.iter().filter_map(is_dir).collect();
             if !directories.is_empty() {
                 let directory = *self.random.pick(&directories);
-                let command = Command::Fragment { directory, slots: (0..SLOTS).map(SlotId).collect() };
+                let command = match self.map(directory).filter(|map| map.moved == Cut::End) {
+                    Some(map) => self.unfragment(directory, &map),
+                    None => Command::Fragment { directory, slots: (0..SLOTS).map(SlotId).collect() },
+                };
                 let op = OpId { session: SessionId::LEADER, sequence: directory.0 };
                 let at = self.owner(directory.slot());
                 assert_eq!(self.change(at, time, &Envelope { op, acked: 0, command }), Reply::Done);

@@ -259,6 +259,11 @@ impl Model {
             | Command::Purge { .. }
             | Command::Repack(_)
             | Command::EndGeneration
+            | Command::Freeze { .. }
+            | Command::Thaw { .. }
+            | Command::SweepSessions { .. }
+            | Command::LinkSlots { .. }
+            | Command::Unfragment { .. }
             | Command::Unlog { .. }
             | Command::Publish(_)
             | Command::RenameIf(..)

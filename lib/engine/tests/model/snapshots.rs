@@ -163,8 +163,15 @@ impl Run {
     fn trim(&mut self, mark: &[u8]) {
         loop {
             let all = (Generation(0), Generation(u64::MAX));
-            let (records, _) =
-                read::unneeded_history(&self.engine.kv().view(), SHARD, all, None, DROPPED_AT_ONCE).unwrap();
+            let read::UnneededHistory { records, .. } = read::unneeded_history(
+                &self.engine.kv().view(),
+                SHARD,
+                all,
+                None,
+                DROPPED_AT_ONCE,
+                &Default::default(),
+            )
+            .unwrap();
             if records.is_empty() {
                 return;
             }

@@ -25,7 +25,7 @@ use super::checks::passes_at_once;
 use crate::connection::ROOT_SLOT;
 use crate::link_rounds::{LinkRounds, LinkVerdict, ROUND_PAUSE};
 use crate::report::{self, ClusterReport, FullReport, ReportError};
-use crate::retry;
+use crate::retry::{self, across_merges};
 
 /// The shards that fsck asks at the same time. Each node bounds its own threads.
 const CHECKS_IN_PARALLEL: usize = 1024;
@@ -135,6 +135,14 @@ impl Meta {
     /// The inodes and bytes of the whole file system.
     pub async fn totals(&self) -> Result<Totals, FsError> {
         let deadline = self.connection().deadline();
+        if self.root() != InodeId::ROOT {
+            // Any node gives a tenant its whole usage as that of shard 0.
+            return self.connection().call(self.root().slot(), ReadTotals { shard: ShardId(0) }, deadline).await;
+        }
+        across_merges(|| self.sum_totals(deadline)).await
+    }
+
+    async fn sum_totals(&self, deadline: Instant) -> Result<Totals, FsError> {
         let router = &self.connection().router;
         let mut by_node: BTreeMap<String, Vec<(ShardId, SlotId)>> = BTreeMap::new();
         for (shard, slot) in router.shards() {
@@ -164,6 +172,10 @@ impl Meta {
 
     /// The deleted inodes and the stored bytes that only snapshots still hold.
     pub async fn kept(&self) -> Result<Totals, FsError> {
+        across_merges(|| self.sum_kept()).await
+    }
+
+    async fn sum_kept(&self) -> Result<Totals, FsError> {
         let mut sum = Totals::default();
         for (shard, slot) in self.current_shards().await? {
             let kept = self.calls.ask(slot, ReadSnapshotTotals { shard }).await?;
@@ -219,7 +231,7 @@ impl Meta {
         let deadline = Instant::now() + time_max;
         let (began, mut rounds) = (Instant::now(), LinkRounds::default());
         loop {
-            let mut report = self.fsck_shards(deadline).await?;
+            let mut report = across_merges(|| self.fsck_shards(deadline)).await?;
             let (names, links) = (report.names_of_others, report.links_from_others);
             match rounds.judge(names, links, began.elapsed()) {
                 LinkVerdict::Repeat => tokio::time::sleep(ROUND_PAUSE).await,
@@ -238,6 +250,10 @@ impl Meta {
     /// Compares the replicas of every shard; may take `time_max`.
     pub async fn compare_replicas(&self, time_max: Duration) -> Result<Vec<Comparison>, FsError> {
         let deadline = Instant::now() + time_max;
+        across_merges(|| self.compare_shards(deadline)).await
+    }
+
+    async fn compare_shards(&self, deadline: Instant) -> Result<Vec<Comparison>, FsError> {
         let at_once = passes_at_once(&self.shard_map().await?);
         let compared = futures::stream::iter(self.connection().router.shards()).map(|(shard, slot)| async move {
             self.connection().call_long(slot, CompareReplicas { shard }, deadline).await
@@ -265,8 +281,10 @@ impl Meta {
     pub async fn collect(&self, time_max: Duration) -> Result<Collected, FsError> {
         let deadline = Instant::now() + time_max;
         let mut sum = Collected::default();
-        for (shard, slot) in self.current_shards().await? {
-            let found = self.connection().call_long(slot, CollectGarbage { shard }, deadline).await?;
+        let connection = self.connection();
+        for (_, slot) in self.current_shards().await? {
+            let request = || CollectGarbage { shard: connection.router.shard(slot) };
+            let found = across_merges(|| connection.call_long(slot, request(), deadline)).await?;
             sum.orphans += found.orphans;
             sum.dead_segments += found.dead_segments;
             sum.leaked_segments += found.leaked_segments;

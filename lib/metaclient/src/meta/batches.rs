@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use futures::future::try_join_all;
+use futures::future::join_all;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use pando_types::command::{Commit, Expected, LoggedObject, Publish, PublishedContent, PublishedFile, Rename};
 use pando_types::foreign::ForeignObject;
@@ -68,6 +68,8 @@ impl Meta {
             let names = part.iter().map(|at| query.names[*at].clone()).collect();
             match self.query(home, ReadNames { names, content: query.content, xattr: query.xattr.clone() }).await {
                 Ok(answer) => part.iter().zip(answer).for_each(|(at, read)| reads[*at] = read),
+                // The names stay skipped.
+                Err(error) if error.errno == Errno::ENOENT && self.forget_merged(&[(parent, home)]).await? => {}
                 // An older server.
                 Err(error) if error.errno == Errno::EOPNOTSUPP => {}
                 Err(error) => return Err(error),
@@ -122,7 +124,13 @@ impl Meta {
                 let files = batch.iter().map(|(_, file)| in_slot_of(*home, file.clone())).collect();
                 self.calls.change::<Reply>(home.slot(), Command::Publish(Publish { parent: *home, files, ..publish }))
             });
-            for (reply, (_, batch)) in try_join_all(sent).await?.into_iter().zip(batches) {
+            for (reply, (home, batch)) in join_all(sent).await.into_iter().zip(batches) {
+                let is_absent = reply.as_ref().is_err_and(|error| error.errno == Errno::ENOENT);
+                if is_absent && self.forget_merged(&[(publish.parent, home)]).await? {
+                    left.extend(batch);
+                    continue;
+                }
+                let reply = reply?;
                 if let Reply::Fragmented(directory, map) = reply {
                     self.connection().fragments.update(directory, map);
                     left.extend(batch);

@@ -14,6 +14,7 @@ use pando_types::request::{ChangesPage, DirectoryEntry, ListChanges, ReadParent}
 use pando_types::{Attr, Errno, FileKind, FileName, FsError, Generation, InodeId, Timestamp};
 
 use super::Meta;
+use crate::retry::across_merges;
 
 /// The most concurrent requests for parent directories.
 const PARENTS_MAX: usize = 32;
@@ -144,7 +145,7 @@ impl Meta {
         top: InodeId,
         between: (Generation, Generation),
     ) -> Result<HashSet<InodeId>, FsError> {
-        let mut next = self.changed_directories(between).await?;
+        let mut next = across_merges(|| self.changed_directories(between)).await?;
         let mut all = HashSet::new();
         while !next.is_empty() {
             next.retain(|directory| all.insert(*directory) && *directory != InodeId::ROOT);

@@ -5,6 +5,7 @@ use pando_types::request::{FindBlocker, KeepAlive};
 use pando_types::{Command, FsError, InodeId, Reply, SessionId};
 
 use super::Meta;
+use crate::retry::across_merges;
 
 impl Meta {
     /// The id of the live session, which owns this client's file locks and delegations.
@@ -45,7 +46,7 @@ impl Meta {
     /// Renews the session at an inode's shard. Fails as stale if the session has ended there.
     #[doc(hidden)]
     pub async fn renew_session(&self, inode: InodeId) -> Result<(), FsError> {
-        let (shard, session) = (self.shard(inode), self.live_session()?);
-        self.calls.ask(inode.slot(), KeepAlive { shard, session }).await
+        let session = self.live_session()?;
+        across_merges(|| self.calls.ask(inode.slot(), KeepAlive { shard: self.shard(inode), session })).await
     }
 }

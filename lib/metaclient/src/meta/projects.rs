@@ -12,6 +12,7 @@ use pando_types::{Errno, FsError, InodeId, ProjectId};
 use super::Meta;
 use super::clone::CopiedDirectory;
 use crate::connection::ROOT_SLOT;
+use crate::retry::across_merges;
 use crate::snapshot_inodes::is_snapshot_inode;
 
 /// A change between shards that is in progress looks like a difference, so one is counted again.
@@ -67,7 +68,7 @@ impl Meta {
     pub async fn check_projects(&self, time_max: Duration) -> Result<Vec<ProjectCheck>, FsError> {
         let (deadline, mut checks) = (Instant::now() + time_max, Vec::new());
         for _ in 0..COUNTS_MAX {
-            checks = self.recount(deadline).await?;
+            checks = across_merges(|| self.recount(deadline)).await?;
             if checks.iter().all(|check| check.recorded == check.counted) {
                 break;
             }

@@ -1,6 +1,6 @@
 //! Scans all shards at the same time, preferring followers.
 //!
-//! Invariants: each slot is scanned once, also if its shard splits meanwhile. A scan sees the
+//! Invariants: each slot is scanned once, also if its shard splits or merges. A scan sees the
 //! changes that the servers had before it began, and may see later ones. It recalls no delegation.
 
 use std::collections::HashMap;
@@ -19,7 +19,7 @@ use super::Meta;
 const RANGES_AT_ONCE: usize = 8;
 /// A node reads this many pages at a time.
 const RANGES_MIN: u32 = 4;
-/// Servers give directories the slots up to here. This only balances the parts of a scan.
+/// Most directories have the slots up to here. This only balances the parts of a scan.
 const USED_SLOT_MAX: u32 = 1024;
 /// A page is read at the lowest priority, so a busy node may take this long.
 const PAGE_TIME_MAX: Duration = Duration::from_secs(20);
@@ -172,7 +172,8 @@ impl Meta {
                 }
             }
             match connection.call_patiently(slot, request, PAGE_TIME_MAX, deadline).await {
-                Err(error) if error.errno == Errno::ESTALE && Instant::now() < deadline => {}
+                Err(error)
+                    if (error.errno == Errno::ESTALE || error.is_shard_merged()) && Instant::now() < deadline => {}
                 answer => return answer,
             }
             tokio::time::sleep(SPLIT_PAUSE).await;

@@ -59,6 +59,8 @@ pub(crate) async fn update(
         Err(error) if error.kind == ErrorKind::Stale => super::end_session(session, shard),
         // The leader has yet to learn of the feature level. The shard has recorded nothing then.
         Err(error) if error.errno == Errno::EOPNOTSUPP => {}
+        // The session has yet to join the new shard, and accepts no lease there until then.
+        Err(error) if error.is_shard_merged() => {}
         Err(error) => return Err(error),
     }
     super::start(connection, session, shard);

@@ -39,8 +39,8 @@ pub(crate) fn start(connection: &Arc<ClusterConnection>, session: Arc<ClientSess
     });
 }
 
-/// Asks the shards that a split has made, because it copies the sessions. Returns at once, so that
-/// an unreachable shard does not delay the recalls of another.
+/// Asks the shards that a split or a merge has made, because it copies the sessions. Returns at
+/// once, so that an unreachable shard does not delay the recalls of another.
 pub(super) fn ask_new_shards(connection: &Arc<ClusterConnection>, session: &Arc<ClientSession>) {
     for (shard, slot) in connection.router.shards().into_iter().filter(|(shard, _)| session.start_asking(*shard)) {
         let connection = connection.clone();

@@ -35,6 +35,11 @@ pub(super) trait Bucket: fmt::Debug + Send + Sync {
         true
     }
 
+    /// A client that deletes many objects with one request, if the cloud can.
+    fn batch_client(&self) -> Option<&dyn ObjectStore> {
+        None
+    }
+
     /// Stores an object. Fails if the store has received other bytes.
     async fn put(
         &self,

@@ -3,15 +3,12 @@
 //! A bucket is listed page by page, each with its own deadline and retries: delete markers of a
 //! versioned bucket make pages slow and empty.
 
-use std::sync::Arc;
-
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use object_store::ObjectMeta;
 use object_store::list::PaginatedListOptions;
 use object_store::path::Path;
 
-use super::bucket::Bucket;
 use super::objects::{Objects, RequestFailure};
 use super::transport::TransferProgress;
 use crate::faults::StoreOperation;
@@ -21,33 +18,42 @@ type Listing = BoxStream<'static, Result<ObjectMeta, RequestFailure>>;
 impl Objects {
     /// All objects below a folder. An error ends the listing.
     pub(super) fn list(&self, folder: Path) -> Listing {
-        let mut objects = self.clone();
-        match self.bucket.clone() {
-            Some(bucket) => {
-                objects.policy.try_timeout = objects.policy.page_timeout;
-                list_bucket(objects, bucket, folder)
-            }
-            None => stream::once(list_directory(objects, folder)).try_flatten().boxed(),
+        match self.bucket {
+            Some(_) => list_bucket(self.clone(), folder),
+            None => stream::once(list_directory(self.clone(), folder)).try_flatten().boxed(),
         }
+    }
+
+    /// One page of a bucket, and the options for the following page if there is one.
+    pub(super) async fn list_page(
+        &self,
+        folder: &Path,
+        options: PaginatedListOptions,
+    ) -> Result<(Vec<ObjectMeta>, Option<PaginatedListOptions>), RequestFailure> {
+        let bucket = self.bucket.as_ref().expect("only a bucket has pages");
+        let mut objects = self.clone();
+        objects.policy.try_timeout = objects.policy.page_timeout;
+        let prefix = format!("{folder}/");
+        let ask = |_, progress: TransferProgress| async {
+            let options = PaginatedListOptions { extensions: progress.into_extensions(), ..options.clone() };
+            bucket.pages().list_paginated(Some(&prefix), options).await.map_err(|e| objects.classify(&e))
+        };
+        let page = objects.call(StoreOperation::List, 0, ask).await?;
+        let page_token = page.page_token.filter(|token| !token.is_empty());
+        if page_token.is_some() && page_token == options.page_token {
+            return Err(RequestFailure::Other(objects.failed("its listing repeats a page", false)));
+        }
+        Ok((page.result.objects, page_token.is_some().then(|| PaginatedListOptions { page_token, ..options })))
     }
 }
 
-fn list_bucket(objects: Objects, bucket: Arc<dyn Bucket>, folder: Path) -> Listing {
+fn list_bucket(objects: Objects, folder: Path) -> Listing {
     let pages = stream::try_unfold(Some(PaginatedListOptions::default()), move |next| {
-        let (objects, bucket, prefix) = (objects.clone(), bucket.clone(), format!("{folder}/"));
+        let (objects, folder) = (objects.clone(), folder.clone());
         async move {
             let Some(options) = next else { return Ok(None) };
-            let ask = |_, progress: TransferProgress| async {
-                let options = PaginatedListOptions { extensions: progress.into_extensions(), ..options.clone() };
-                bucket.pages().list_paginated(Some(&prefix), options).await.map_err(|e| objects.classify(&e))
-            };
-            let page = objects.call(StoreOperation::List, 0, ask).await?;
-            let page_token = page.page_token.filter(|token| !token.is_empty());
-            if page_token.is_some() && page_token == options.page_token {
-                return Err(RequestFailure::Other(objects.failed("its listing repeats a page", false)));
-            }
-            let next = page_token.is_some().then(|| PaginatedListOptions { page_token, ..options });
-            Ok(Some((stream::iter(page.result.objects).map(Ok), next)))
+            let (page, next) = objects.list_page(&folder, options).await?;
+            Ok(Some((stream::iter(page).map(Ok), next)))
         }
     });
     pages.try_flatten().boxed()

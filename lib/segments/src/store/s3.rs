@@ -39,6 +39,7 @@ pub(super) struct S3Bucket {
     pub(super) is_requester_paying: bool,
     pub(super) transport: HttpTransport,
     uploader: Uploader,
+    batch_client: AmazonS3,
 }
 
 impl fmt::Debug for S3Bucket {
@@ -78,6 +79,7 @@ impl S3Bucket {
         let bad = |error: object_store::Error| bad_setting("an AWS_* variable", &root_cause(&error));
         Ok(S3Bucket {
             client: builder.clone().build().map_err(bad)?,
+            batch_client: builder.clone().with_disable_bulk_delete(false).build().map_err(bad)?,
             endpoint: endpoint.map(Into::into),
             credentials,
             url: address.bucket_url(name, &region),
@@ -99,6 +101,10 @@ impl Bucket for S3Bucket {
 
     fn pages(&self) -> &dyn PaginatedListStore {
         &self.client
+    }
+
+    fn batch_client(&self) -> Option<&dyn ObjectStore> {
+        Some(&self.batch_client)
     }
 
     fn endpoint(&self) -> Option<&str> {

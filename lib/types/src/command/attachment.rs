@@ -30,7 +30,9 @@ impl Command {
             | DropHistory { .. } | SetShardMap(_) | Split { .. } | SetDivergence(_) | Revoke { .. } | PrepareDigest
             | RewindTime(_) | SetProjects(_) | MarkProject { .. } | Retag { .. } | RecallAllowance { .. }
             | GrantAllowance { .. } | Purge { .. } | Repack(_) | SetAccessKey { .. } | CommitLogged(..)
-            | Unlog { .. } | Declare { .. } | EndGeneration => (None, None),
+            | Unlog { .. } | Declare { .. } | EndGeneration
+            | Freeze { .. } | Thaw { .. } | SweepSessions { .. } | LinkSlots { .. }
+            | Unfragment { .. } => (None, None),
         };
         first.into_iter().chain(second.filter(|second| first != Some(*second)))
     }

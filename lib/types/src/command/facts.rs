@@ -116,9 +116,7 @@ pub(super) enum Bulk<'a> {
 impl Command {
     /// The table. A row starts from `bookkeeping`, `change`, `names_in` or `attributes_of`.
     pub fn facts(&self) -> CommandFacts<'_> {
-        use Command::*;
-        use SentBy::{AnyLeader, Client, Leader, LeaderFor};
-        use Touches::{Nothing, Wanted};
+        use {Command::*, SentBy::*, Touches::Nothing};
         match self {
             Create(new) => create(new).leasing(new.parent),
             CreateDelegated(new) => create_directory(new).leasing(new.parent),
@@ -152,20 +150,23 @@ impl Command {
             CreateUserSnapshot { .. } => change(Client, Nothing).growing().since(2),
             DeleteSnapshot { .. } => change(Client, Nothing),
             SetSchedule(_) => change(Client, Nothing).root_only(),
-
-            Prepare { wants, .. } => change(AnyLeader, Wanted(wants)).plus_bytes(size::wants(wants)),
+            Prepare { wants, .. } => change(AnyLeader, Touches::Wanted(wants)).plus_bytes(size::wants(wants)),
             Decide(decision) => decide(decision),
             Finish { steps, .. } => bookkeeping(AnyLeader).plus_bytes(steps.iter().map(size::step).sum()),
             Abort { .. } | Revoke { .. } => bookkeeping(Leader),
             Forget { intents } => bookkeeping(Leader).plus_numbers(3 * intents.len()),
             Fragment { directory, slots } => fragment(*directory, slots),
+            Unfragment { directory, names } => unfragment(*directory, names).since(3),
             TakeNames { parts, .. } => change(AnyLeader, Nothing).plus_bytes(size::moved_names(parts)),
             ReleaseNames { directory, .. } => change(Leader, Nothing).at(*directory),
             SetSnapshots(snapshots) => change(AnyLeader, Nothing).plus_numbers(2 * snapshots.live.len()),
             EndGeneration => change(Leader, Nothing).since(3),
             OpenSession | ReopenSession { .. } | JoinSession { .. } => bookkeeping(Leader),
             OpenTenantSession { .. } => bookkeeping(Leader).since(2),
-            SkipSessions { .. } | Declare { .. } => bookkeeping(Leader).since(3),
+            SkipSessions { .. } | Declare { .. } | Thaw { .. } => bookkeeping(Leader).since(3),
+            SweepSessions { sessions, .. } => bookkeeping(Leader).plus_numbers(sessions.len()).since(3),
+            LinkSlots { links, .. } => bookkeeping(Leader).plus_numbers(links.len()).since(3),
+            Freeze { .. } => bookkeeping(AnyLeader).since(3),
             CloseSession { session } => bookkeeping(LeaderFor(*session)),
             Reclaim { inodes } => orphans(Leader, inodes),
             ForgetSegments { segments } => bookkeeping(Leader).plus_numbers(2 * segments.len()),
@@ -178,7 +179,6 @@ impl Command {
             Purge { directory } => CommandFacts { sender: Leader, ..names_in(*directory).since(2) },
             Repack(repack) => change(Leader, Nothing).plus_numbers(8 * repack.moves.len()).since(2),
             SetAccessKey { .. } => bookkeeping(Leader).plus_bytes(size::ACCESS_KEY_BYTES).since(2),
-
             SetProjects(projects) => bookkeeping(AnyLeader).plus_bytes(size::projects(projects)).since(2),
             MarkProject { directory } | Retag { directory } => tagging(*directory).since(2),
             RecallAllowance { .. } | GrantAllowance { .. } => bookkeeping(Leader).since(2),
@@ -189,9 +189,9 @@ impl Command {
     /// Replaces the parent of each name by `home(parent, name)`, the fragment that holds the name.
     /// This is not part of the row because it needs mutable access.
     #[rustfmt::skip]
-    pub fn route_to_fragments(&mut self, home: impl Fn(InodeId, &FileName) -> InodeId) {
+    pub fn route_to_fragments(&mut self, mut home: impl FnMut(InodeId, &FileName) -> InodeId) {
         use Command::*;
-        let route = |parent: &mut InodeId, name: &FileName| *parent = home(*parent, name);
+        let mut route = |parent: &mut InodeId, name: &FileName| *parent = home(*parent, name);
         match self {
             Create(new) | CreateDelegated(new) | CreateNear(new) => route(&mut new.parent, &new.name),
             Unlink { parent, name, .. } | Rmdir { parent, name } | Link { parent, name, .. } => route(parent, name),
@@ -212,7 +212,8 @@ impl Command {
             | RewindTime(_) | SetProjects(_) | MarkProject { .. } | Retag { .. } | RecallAllowance { .. }
             | GrantAllowance { .. } | NearQuota(_) | Adopt { .. } | Purge { .. } | Repack(_) | SetAccessKey { .. }
             | Annotate { .. } | SkipSessions { .. } | CommitLogged(..) | Unlog { .. } | Declare { .. }
-            | EndGeneration => {}
+            | EndGeneration | Freeze { .. } | Thaw { .. } | SweepSessions { .. } | LinkSlots { .. }
+            | Unfragment { .. } => {}
             // Its sender has sorted the names into fragments.
             Publish(_) => {}
         }
@@ -369,6 +370,10 @@ fn deliver(delivery: &Delivery) -> CommandFacts<'_> {
 
 fn fragment(directory: InodeId, slots: &[SlotId]) -> CommandFacts<'_> {
     CommandFacts { sender: SentBy::Leader, new_directory_slots: slots, ..names_in(directory).plus_numbers(slots.len()) }
+}
+
+fn unfragment(directory: InodeId, names: &[FileName]) -> CommandFacts<'_> {
+    CommandFacts { sender: SentBy::Leader, ..names_in(directory).plus_bytes(names.len() * size::DENTRY_BYTES) }
 }
 
 fn orphans(sender: SentBy, inodes: &[InodeId]) -> CommandFacts<'_> {

@@ -85,6 +85,8 @@ pub enum Reply {
     Tally(Tally),
     /// The existing directory, which is delegated to the client from this time of its shard on.
     Adopted(Attr, Timestamp),
+    /// Nothing changed: the shard is frozen for a merge. Not final, and never sent.
+    Frozen,
 }
 
 impl Reply {
@@ -103,6 +105,7 @@ impl Reply {
                 | Reply::Elsewhere
                 | Reply::Fragmented(..)
                 | Reply::Stale
+                | Reply::Frozen
                 | Reply::Short(_)
                 | Reply::NeedsMove { .. }
                 | Reply::Held { .. }

@@ -18,7 +18,7 @@ pub(super) const COMMAND_BYTES: usize = 1 << 10;
 /// An integer of up to 64 bits.
 pub(super) const NUMBER_BYTES: usize = 10;
 /// A name with two inode ids and a file kind.
-const DENTRY_BYTES: usize = NAME_BYTES_MAX + 3 * NUMBER_BYTES;
+pub(super) const DENTRY_BYTES: usize = NAME_BYTES_MAX + 3 * NUMBER_BYTES;
 const RANGE_BYTES: usize = 2 * NUMBER_BYTES;
 const SEGMENT_BYTES: usize = 3 * NUMBER_BYTES;
 const EXTENT_BYTES: usize = 5 * NUMBER_BYTES;
@@ -119,13 +119,23 @@ pub(super) fn moved_names(parts: &[(InodeId, Vec<MovedName>)]) -> usize {
 }
 
 pub(super) fn shard_map(map: &ShardMap) -> usize {
-    let node = |Node { address, labels: Labels { zone, rack, node }, .. }: &Node| {
-        2 * NUMBER_BYTES + bytes(address) + bytes(zone) + bytes(rack) + bytes(node)
+    let node = |Node { address, labels: Labels { zone, rack, node, pool }, .. }: &Node| {
+        2 * NUMBER_BYTES + bytes(address) + bytes(zone) + bytes(rack) + bytes(node) + bytes(pool)
     };
     let numbers = 3 * map.ranges.len() + map.shards.iter().map(|shard| 3 + shard.replicas.len()).sum::<usize>();
     let store = map.store.as_ref().map_or(0, |store| bytes(&store.url) + store.s3_endpoint.as_ref().map_or(0, bytes));
     let backup = map.backup.store.as_ref().map_or(0, |at| bytes(&at.url) + at.s3_endpoint.as_ref().map_or(0, bytes));
-    (numbers + 3) * NUMBER_BYTES + map.nodes.iter().map(node).sum::<usize>() + store + backup
+    (numbers + 3) * NUMBER_BYTES
+        + map.nodes.iter().map(node).sum::<usize>()
+        + store
+        + backup
+        + placement(&map.placement)
+}
+
+fn placement(placement: &crate::placement::Placement) -> usize {
+    let merged = placement.merged.values().map(|origin| 4 * NUMBER_BYTES + bytes(&origin.mark));
+    let reserved = placement.reserved.values().map(|reservation| 2 * NUMBER_BYTES + bytes(&reservation.pool));
+    (12 + 2 * placement.merging.len()) * NUMBER_BYTES + merged.chain(reserved).sum::<usize>()
 }
 
 pub(super) fn projects(projects: &Projects) -> usize {

@@ -159,8 +159,9 @@ formats! {
             \x03\x68\x3a\x31\0\0\0\0\x02\x03\0";
         2, level 2, since (0, 2, 0), ALWAYS, b"\x02\x02\x01\x01\0\xff\xff\x3f\0\x01\0\x01\x01\x01\x01\x01\x01\
             \x03\x68\x3a\x31\0\0\0\0\x02\x03\0\x01\x01\x06\x73\x33\x3a\x2f\x2f\x62\0";
-        3, level 3, since (0, 3, 0), ALWAYS, b"\x03\x03\x01\x01\0\xff\xff\x3f\0\x01\0\x01\x01\x01\x01\x01\x01\
-            \x03\x68\x3a\x31\0\0\0\0\x02\x03\0\x01\x01\x06\x73\x33\x3a\x2f\x2f\x62\0\x07\0\0\0\0";
+        3, level 3, since (0, 3, 0), ALWAYS, b"\x03\x03\x01\x01\0\xff\xff\x3f\0\x01\0\x01\x01\x01\
+            \x01\x01\x01\x03\x68\x3a\x31\0\0\0\0\0\x02\x03\0\x01\x01\x06\x73\x33\x3a\x2f\x2f\x62\
+            \0\x07\0\0\0\0\x01\x0a\0\0\x01\x02\x03\x04\x05\0\0\0\0";
     }
     Slots "slots record" {
         1, level 1, since (0, 1, 0), ALWAYS, b"\x01\x01\0\0\0\x02\0\0\0\x07\0\0\0\x08\0\0\0";
@@ -207,6 +208,11 @@ formats! {
             \x04\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0\x06\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\x08\0\0\0\0\0\0\
             \0\x09\0\0\0\0\0\0\0\x0a\0\0\0\0\0\0\0\x0b\0\0\0\0\0\0\0\x01\x0c\0\0\0\0\0\0\0\x0d\0\0\0\
             \0\0\0\0";
+        2, level 3, since (0, 3, 0), ALWAYS, b"\x02\xfe\xff\xff\xff\xff\xff\xff\xff\x03\0\0\0\0\
+            \0\0\0\x04\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0\x06\0\0\0\0\
+            \0\0\0\x07\0\0\0\0\0\0\0\x08\0\0\0\0\0\0\0\x09\0\0\0\0\
+            \0\0\0\x0a\0\0\0\0\0\0\0\x0b\0\0\0\0\0\0\0\x01\x0c\0\0\0\
+            \0\0\0\0\x0d\0\0\0\0\0\0\0\x0e\0\0\0";
     }
     Reservation "reservation record" {
         1, level 2, since (0, 2, 0), ALWAYS, b"\x01\x02\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0";
@@ -228,6 +234,15 @@ formats! {
     }
     LoggedSegment "record of a logged segment" {
         1, level 3, since (0, 3, 0), ALWAYS, b"\x01object";
+    }
+    SlotLink "slot link record" {
+        1, level 3, since (0, 3, 0), ALWAYS, b"\x01";
+    }
+    Frozen "record of a frozen shard" {
+        1, level 3, since (0, 3, 0), ALWAYS, b"\x01\x07\0\0\0\0\0\0\0";
+    }
+    EndedSession "record of an ended session" {
+        1, level 3, since (0, 3, 0), ALWAYS, b"\x01\x07\0\0\0\0\0\0\0\x03\0";
     }
 
     // Values inside records.
@@ -257,9 +272,10 @@ formats! {
         2, level 2, since (0, 2, 0), ALWAYS, b"\x38\x8b\xcf\x8f\x18\x6d\x2f\x62\x02\x01\x01\0\xff\xff\x3f\0\
             \x01\0\x01\x01\x01\x01\x01\x01\x03\x68\x3a\x31\0\0\0\0\x02\x03\0\x01\x01\x06\x73\x33\x3a\
             \x2f\x2f\x62\0";
-        3, level 3, since (0, 3, 0), ALWAYS, b"\x39\x1d\x78\x13\x02\x4b\x6d\xee\x03\x01\x01\0\xff\xff\x3f\0\
-            \x01\0\x01\x01\x01\x01\x01\x01\x03\x68\x3a\x31\0\0\0\0\x02\x03\0\x01\x01\x06\x73\x33\x3a\
-            \x2f\x2f\x62\0\x07\0\0\0\0";
+        3, level 3, since (0, 3, 0), ALWAYS, b"\xc6\x98\x3e\xe9\xa2\xdc\xe3\xc0\x03\x01\x01\0\xff\xff\
+            \x3f\0\x01\0\x01\x01\x01\x01\x01\x01\x03\x68\x3a\x31\0\0\0\0\0\x02\x03\0\x01\x01\
+            \x06\x73\x33\x3a\x2f\x2f\x62\0\x07\0\0\0\0\x01\x0a\0\0\x01\x02\x03\x04\x05\0\0\
+            \0\0";
     }
     RestoredFile "file RESTORED" {
         1, level 1, since (0, 3, 0), ALWAYS, b"version = 1\nprevious = 5\nown = 7\nis_pending = true\n";

@@ -10,12 +10,14 @@ use super::checks::{
     CheckSegments, CheckedSegments, FindCrossingLinks, FindSegmentUsers, FoundFiles, ListCutOffSnapshots,
 };
 use super::keys::{AccessKeyReport, CreateAccessKey, FindAccessKey, ListAccessKeys, RevokeAccessKey};
+use super::placement::{ConfigurePlacement, MergeShards, ReadAdvice, ReserveShards, TakePrivateBlock};
 use super::{ChangeProject, RecountProjects};
 use crate::attr::Timestamp;
 use crate::backup::RestorePoint;
 use crate::comparison::Comparison;
-use crate::ids::{InodeId, NodeId, ShardId};
+use crate::ids::{InodeId, NodeId, ShardId, SlotId};
 use crate::level::FeatureLevel;
+use crate::placement::PoolAdvice;
 use crate::project::{ClusterActivity, ProjectId, Recount};
 use crate::shard_map::ShardMap;
 use crate::snapshot::NamedSnapshot;
@@ -52,6 +54,11 @@ request_group! {
         MakeRestorePoint => RestorePoint,
         AcceptRestore => bool,
         PinRestorePoints => (),
+        ConfigurePlacement => ShardMap,
+        MergeShards => (),
+        ReadAdvice => Vec<PoolAdvice>,
+        TakePrivateBlock => Vec<(SlotId, SlotId)>,
+        ReserveShards => Option<u64>,
     }
 }
 

@@ -10,10 +10,16 @@ use super::access::{CountTenantSessions, ReadInodeProjects, ReadNewerProjects, T
 use super::backup::{ChainReport, ConfigureBackup, ReadChain, ReleaseSegments};
 use super::bandwidth::ReportCommitted;
 use super::copies::{ConfirmReads, ConfirmedReads};
+use super::placement::{
+    AnnounceMap, CheckClients, ConfirmFrozen, EndEpoch, FindUndecided, PastPlace, ReadShardSizes, ReadSlotLinks,
+    SplitGoal, TracePast,
+};
 use super::{
-    AskAllowance, ChangeAllowance, FinishMove, FreeUnused, LocateDirectory, PrepareMove, ReadTallies, StartRetag,
+    AskAllowance, ChangeAllowance, FinishMove, FreeUnused, LocateDirectory, PrepareMove, ReadTallies, SettleMoves,
+    StartRetag,
 };
 use crate::attr::Timestamp;
+use crate::codec::Since;
 use crate::command::{Command, Reply};
 use crate::comparison::DigestProgress;
 use crate::epoch::{Generation, Incarnation, MapEpoch};
@@ -21,6 +27,7 @@ use crate::ids::{InodeId, NodeId, RaftId, SegmentId, SessionId, ShardId, SlotId}
 use crate::intent::{IntentId, Step};
 use crate::level::FeatureLevel;
 use crate::project::{ActivitySample, Amount, ProjectId, Projects, Tally};
+use crate::reach::SlotLinks;
 use crate::report::NodeReport;
 use crate::shard_map::{Labels, ShardMap};
 use crate::status::MountInfo;
@@ -62,6 +69,15 @@ request_group! {
         ReadChain => Box<ChainReport>,
         ConfigureBackup => (),
         ReleaseSegments => Option<Generation>,
+        AnnounceMap => (),
+        ConfirmFrozen => RaftId,
+        EndEpoch => ShardMap,
+        ReadSlotLinks => SlotLinks,
+        FindUndecided => bool,
+        TracePast => Vec<PastPlace>,
+        SettleMoves => bool,
+        CheckClients => (),
+        ReadShardSizes => BTreeMap<ShardId, u64>,
     }
 }
 
@@ -111,6 +127,8 @@ pub struct StopReplica {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChooseHalf {
     pub shard: ShardId,
+    #[serde(with = "Since::<3>")]
+    pub goal: SplitGoal,
 }
 
 /// Applies a command of another shard's leader: a step of a cross-shard change, a move of names to

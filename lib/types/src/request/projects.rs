@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::codec::Since;
 use crate::ids::{InodeId, ShardId};
 use crate::project::{Amount, ProjectChange, ProjectId, Round, Shortage};
 
@@ -46,6 +47,10 @@ pub struct ReadTallies {
     pub shard: ShardId,
     /// Empty means all.
     pub projects: Vec<ProjectId>,
+    /// The number of the shard's slots in the sender's map. A shard with another number refuses,
+    /// because a split moves accounts.
+    #[serde(with = "Since::<3>")]
+    pub slot_count: Option<u32>,
 }
 
 /// Reads the parent of a directory, once no cross-shard change is moving it.
@@ -60,7 +65,7 @@ pub struct StartRetag {
     pub directory: InodeId,
 }
 
-/// Asks the leader of shard 0 for a larger allowance. The answer is what was left of the quota, if
+/// Asks a quota's home shard for a larger allowance. The answer is what was left of the quota, if
 /// that is less than the shard needs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AskAllowance {
@@ -77,6 +82,9 @@ pub struct ChangeAllowance {
     pub round: Round,
     /// `None` recalls the allowance.
     pub grant: Option<Amount>,
+    /// See [`ReadTallies::slot_count`].
+    #[serde(with = "Since::<3>")]
+    pub slot_count: Option<u32>,
 }
 
 /// Reclaims a project's closed orphans in one shard. The answer is whether all are gone.
@@ -100,4 +108,10 @@ pub struct PrepareMove {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FinishMove {
     pub directory: InodeId,
+}
+
+/// Has the leader of shard 0 end the moves that a project pays for. The answer is whether all have.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SettleMoves {
+    pub payer: ProjectId,
 }

@@ -100,6 +100,9 @@ queries! {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lookup {
     pub name: FileName,
+    /// If the fragment is gone, the answer is a map without fragments, and not ENOENT.
+    #[serde(with = "crate::codec::Since::<3>")]
+    pub in_fragment: bool,
 }
 
 /// Reads the attributes.

@@ -135,6 +135,10 @@ responses! {
     RestorePoint(crate::backup::RestorePoint),
     Chain(Box<super::ChainReport>),
     Released(Option<crate::epoch::Generation>),
+    Advice(Vec<crate::placement::PoolAdvice>),
+    SlotLinks(crate::reach::SlotLinks),
+    PastPlaces(Vec<super::PastPlace>),
+    ShardSizes(BTreeMap<crate::ids::ShardId, u64>),
 }
 
 impl Answer for () {

@@ -13,7 +13,7 @@ use pando_types::{Command, InodeId, Reply, SessionId};
 use super::{ChangeGuard, Leases};
 use crate::leader::Leader;
 
-/// How often blocked directories are released. Until then clients only cache less.
+/// After this time blocked directories are released. Until then clients only cache less.
 const INTERVAL: Duration = Duration::from_millis(300);
 /// A release that takes longer is cancelled, and repeated in the next round.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -28,6 +28,7 @@ pub(super) struct InDoubt {
 impl Leases {
     pub(super) fn keep_blocked(&self, directories: &[InodeId], files: &[InodeId]) {
         let mut in_doubt = self.in_doubt.lock();
+        self.has_doubts.notify_one();
         in_doubt.files.extend(files);
         for &directory in directories {
             if in_doubt.directories.insert(directory) {
@@ -37,9 +38,10 @@ impl Leases {
     }
 }
 
-/// Periodically releases the blocked directories. Runs until it is dropped.
+/// Releases the blocked directories. Runs until it is dropped.
 pub(crate) async fn run(leader: Arc<Leader>) {
     loop {
+        leader.leases.has_doubts.notified().await;
         tokio::time::sleep(INTERVAL).await;
         let _ = tokio::time::timeout(RELEASE_TIMEOUT, release(&leader)).await;
     }

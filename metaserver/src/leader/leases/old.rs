@@ -120,6 +120,14 @@ impl Leader {
         unattached.next_check = Instant::now() + pause.clamp(PAUSE_MIN, PAUSE_MAX);
     }
 
+    /// Whether a client that polls may not have reached this leader yet.
+    pub(crate) fn may_have_unknown_clients(&self) -> bool {
+        let unattached = self.leases.old.unattached.lock();
+        unattached
+            .as_ref()
+            .is_none_or(|known| known.term != self.replica.group.term() || known.since.elapsed() <= POLL_TTL)
+    }
+
     /// Whether a live session may not have contacted this leader yet.
     pub(crate) fn is_new_leader(&self) -> bool {
         let unattached = self.leases.old.unattached.lock();

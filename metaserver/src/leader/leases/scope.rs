@@ -153,6 +153,10 @@ pub(super) fn touched(view: &AnyView<'_>, command: &Command, by: SessionId) -> T
     let files = |files: Vec<InodeId>| Touched { files, ..Touched::default() };
     match command.facts().touches {
         Touches::Nothing => Touched::default(),
+        Touches::Directory(directory) if matches!(command, Command::Unfragment { .. }) => {
+            let parts = read::fragment_map(view, directory).ok().flatten().into_iter().flat_map(|map| map.parts);
+            directories(parts.chain([directory]).collect())
+        }
         Touches::Directory(directory) => directories(vec![directory]),
         Touches::Inode(inode) => files(vec![inode]),
         Touches::DirectoryAndInode(directory, inode) => Touched { directories: vec![directory], ..files(vec![inode]) },

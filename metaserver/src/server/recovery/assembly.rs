@@ -7,12 +7,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use pando_engine::keys::slots::Slots;
-use pando_engine::{Engine, Kv, fsck, read};
+use pando_engine::{Batch, Engine, Kv, fsck, merge, read};
 use pando_types::backup_settings::BackupSettings;
-use pando_types::project::Round;
 use pando_types::request::Links;
 use pando_types::shard_map::{Node, Shard, ShardMap, SlotRange};
-use pando_types::{Command, FeatureLevel, LogEntry, MapEpoch, NodeId, Reply, ShardId, Snapshots, Timestamp};
+use pando_types::{Command, FeatureLevel, LogEntry, MapEpoch, NodeId, Projects, Reply, ShardId, Snapshots, Timestamp};
 
 use super::RecoveryError;
 use crate::incarnation::skip_sessions;
@@ -28,14 +27,22 @@ pub(in crate::server) struct Assembly<K: Kv> {
 }
 
 impl<K: Kv> Assembly<K> {
-    /// Fails unless each slot has one owner. `last_map` only names the nodes of a missing shard.
+    /// Fails unless each slot has one owner. A merge that was under way is given up.
     pub fn open(kv: Arc<K>, last_map: &ShardMap, level: FeatureLevel) -> Result<Assembly<K>, RecoveryError> {
         let mut engines = BTreeMap::new();
         let mut unowned = Slots::all();
-        for shard in read::shards(&kv.view())? {
+        for shard in read::shards(&kv.view())?.into_iter().rev() {
             let engine = Engine::open(kv.clone(), shard)?;
-            if !engine.slots().without(&unowned).is_empty() {
-                return Err(RecoveryError::Inconsistent(format!("one is from before shard {shard} was split off")));
+            let overlaps = |later: &&Engine<K>| !later.slots().intersection(engine.slots()).is_empty();
+            if let Some(later) = engines.values().find(overlaps).map(Engine::shard) {
+                if !last_map.is_retired(shard) {
+                    return Err(RecoveryError::Inconsistent(format!("one is from before shard {later} was split off")));
+                }
+                // The copy of the merged shard has replaced the records of these slots.
+                let mut batch = Batch::default();
+                merge::delete_own_records(shard, &mut batch);
+                kv.write(batch)?;
+                continue;
             }
             unowned = unowned.without(engine.slots());
             engines.insert(shard, engine);
@@ -46,7 +53,13 @@ impl<K: Kv> Assembly<K> {
             return Err(RecoveryError::NoReplica { shard: missing.id, holders });
         }
         let level = engines.values().map(Engine::level).fold(level, FeatureLevel::max);
-        Ok(Assembly { kv, engines, level })
+        let mut assembly = Assembly { kv, engines, level };
+        for shard in assembly.shards() {
+            if let Some(epoch) = assembly.engines[&shard].frozen() {
+                assembly.apply(shard, Command::Thaw { epoch })?;
+            }
+        }
+        Ok(assembly)
     }
 
     fn shards(&self) -> Vec<ShardId> {
@@ -130,14 +143,15 @@ impl<K: Kv> Assembly<K> {
         Ok(inodes)
     }
 
-    /// A shard may have missed the round that gave its part of a quota to another. `term` must be
-    /// above those of all old rounds, and below the next leader's.
-    pub fn end_allowances(&mut self, term: u64) -> Result<(), RecoveryError> {
-        for shard in self.shards() {
-            let table = self.engines[&shard].projects().clone();
-            for (project, row) in table.rows.iter().filter(|(_, row)| row.quota.is_set()) {
-                let round = Round { epoch: row.epoch, term, ..Round::default() };
-                self.apply(shard, Command::RecallAllowance { project: *project, round })?;
+    /// A shard may have missed the round that gave its part of a quota to another. A new epoch of
+    /// each quota also lets the next round follow all old ones.
+    pub fn end_allowances(&mut self) -> Result<(), RecoveryError> {
+        let old = self.engines[&ROOT_SHARD].projects().clone();
+        let mut new = Projects { version: old.version + 1, ..Projects::clone(&old) };
+        new.rows.values_mut().filter(|row| row.quota.is_set()).for_each(|row| row.epoch = old.version + 1);
+        if new.rows != old.rows {
+            for shard in self.shards() {
+                self.apply(shard, Command::SetProjects(Box::new(new.clone())))?;
             }
         }
         Ok(())
@@ -152,7 +166,14 @@ impl<K: Kv> Assembly<K> {
         backup: Option<BackupSettings>,
     ) -> Result<(), RecoveryError> {
         let refused = || RecoveryError::Inconsistent("they make no valid shard map".into());
-        let old = read::shard_map(&self.kv.view())?.ok_or_else(refused)?;
+        let mut old = read::shard_map(&self.kv.view())?.ok_or_else(refused)?;
+        old.placement.merging.clear();
+        old.placement.merged.clear();
+        let reservation = |(shard, engine): (&ShardId, &Engine<K>)| {
+            let owner = old.shard_of(engine.slots().nth(0)?)?;
+            Some((*shard, old.placement.reserved.get(&owner.id)?.clone()))
+        };
+        old.placement.reserved = self.engines.iter().filter_map(reservation).collect();
         let mut ranges = Vec::new();
         for (shard, engine) in &self.engines {
             ranges.extend(engine.slots().runs().iter().map(|&(first, last)| SlotRange { first, last, shard: *shard }));

@@ -83,7 +83,7 @@ async fn fault(world: Arc<World>, mount: Arc<SimMount>) {
         2 | 3 => mount.set_silent(true),
         4 | 5 => world.nodes().into_iter().for_each(|other| world.net.cut(&address(other), &address(node))),
         6 | 7 => world.net.set(Rates { late: 30, ..Rates::default() }),
-        8 if world.map().await.shards.len() < 4 => world.split(ShardId(1)).await,
+        8 | 9 => crate::faults::reshape(&world).await,
         _ => {}
     }
     sleep(Duration::from_millis(world.random.between(2000, 6000))).await;

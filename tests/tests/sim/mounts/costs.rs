@@ -81,7 +81,7 @@ pub async fn snapshot(world: Arc<World>) {
 
 /// The kernel looks up the name of a snapshot once a second.
 pub async fn snapshot_name(world: Arc<World>) {
-    let cluster = SimCluster::start(world, 6, 2).await;
+    let cluster = SimCluster::start(world, 6, 6).await;
     let writer = cluster.library().await;
     let path = cluster.top_name(ShardId(1), 0).await;
     let top = writer.mkdir(&path).await.unwrap();

@@ -127,7 +127,9 @@ impl Run {
     fn drop_history(&mut self, shard: ShardId) {
         let generations = (Generation(0), Generation(u64::MAX));
         loop {
-            let (records, _) = read::unneeded_history(&self.view(), shard, generations, None, DROPPED_AT_ONCE).unwrap();
+            let read::UnneededHistory { records, .. } =
+                read::unneeded_history(&self.view(), shard, generations, None, DROPPED_AT_ONCE, &Default::default())
+                    .unwrap();
             if records.is_empty() {
                 return;
             }

@@ -1,0 +1,163 @@
+//! Makes one shard of two frozen ones in the same store, without rewriting a record of their slots.
+//!
+//! Not here: freezing (`ops/freeze.rs`), and deciding that the merge happens (the shard map).
+//! Invariant: the result depends only on the frozen states, so it is the same on every node.
+
+use std::collections::BTreeMap;
+
+use pando_types::holdings::{Declaration, Holdings};
+use pando_types::placement::MergeOrigin;
+use pando_types::{FeatureLevel, ProjectId, SessionId, ShardId};
+
+use crate::error::{Corrupt, ReadError};
+use crate::keys::account::{self, Account};
+use crate::keys::op_result::{self, OpResults};
+use crate::keys::session::{self, Session};
+use crate::keys::shard::{self, ShardState};
+use crate::keys::slots::{self, Slots};
+use crate::keys::{self, PREFIX_BYTES, after, ended_session, frozen, level, projects, removed, snapshots};
+use crate::kv::{Batch, Record, View};
+use crate::read;
+
+/// The changes that create the shard `new`, and mark its sources as removed. `None` unless the
+/// store has both of them, frozen for this merge.
+pub fn merge(view: &impl View, new: ShardId, origin: &MergeOrigin) -> Result<Option<Batch>, ReadError> {
+    let mut batch = Batch::default();
+    for source in origin.sources {
+        let is_frozen = view.get(&frozen::key(source))? == Some(frozen::encode(origin.frozen_in));
+        if !is_frozen || view.get(&shard::applied_key(source))?.is_none() {
+            return Ok(None);
+        }
+        delete_own_records(source, &mut batch);
+        batch.put(removed::key(source), removed::encode());
+    }
+    let mut merge = Merge { view, sources: origin.sources, new, batch };
+    merge.state()?;
+    merge.projects()?;
+    let sessions = merge.sessions()?;
+    merge.replies(&sessions)?;
+    merge.batch.put(shard::applied_key(new), shard::encode_applied(&origin.mark));
+    Ok(Some(merge.batch))
+}
+
+/// Deletes a shard, but not the records of its slots.
+pub fn delete_own_records(id: ShardId, batch: &mut Batch) {
+    batch.delete(shard::applied_key(id));
+    for (from, until) in keys::of_owner(&Slots::default(), id) {
+        batch.delete_range(from, until);
+    }
+}
+
+struct Merge<'v, V: View> {
+    view: &'v V,
+    sources: [ShardId; 2],
+    new: ShardId,
+    batch: Batch,
+}
+
+impl<V: View> Merge<'_, V> {
+    /// The records of one kind, of both sources.
+    fn records(&self, prefix: fn(ShardId) -> Vec<u8>) -> Result<Vec<Record>, ReadError> {
+        let mut records = Vec::new();
+        for prefix in self.sources.map(prefix) {
+            let copy = |key: &[u8], value: &[u8]| Ok((key.to_vec(), value.to_vec()));
+            records.extend(read::collect(self.view, &prefix, &after(&prefix), usize::MAX, copy)?);
+        }
+        Ok(records)
+    }
+
+    fn values<T>(
+        &self,
+        key: fn(ShardId) -> Vec<u8>,
+        decode: fn(&[u8]) -> Result<T, Corrupt>,
+    ) -> Result<std::vec::IntoIter<T>, ReadError> {
+        Ok(self.records(key)?.iter().map(|(_, value)| decode(value)).collect::<Result<Vec<_>, _>>()?.into_iter())
+    }
+
+    fn state(&mut self) -> Result<(), ReadError> {
+        let mut state = ShardState::EMPTY;
+        for source in self.values(shard::state_key, ShardState::decode)? {
+            state.time = state.time.max(source.time);
+            state.generation = state.generation.max(source.generation);
+            state.inodes += source.inodes;
+            state.bytes += source.bytes;
+        }
+        self.batch.put(shard::state_key(self.new), state.encode());
+
+        let runs = self.values(slots::key, Slots::decode)?.flat_map(|slots| slots.runs().to_vec());
+        self.batch.put(slots::key(self.new), Slots::of(runs).encode());
+        let highest = self.values(level::key, level::decode)?.fold(FeatureLevel::ELASTICITY, Ord::max);
+        self.batch.put(level::key(self.new), level::encode(highest));
+        let newest = self.values(snapshots::key, snapshots::decode)?.max_by_key(|list| list.version);
+        self.batch.put(snapshots::key(self.new), snapshots::encode(&newest.unwrap_or_default()));
+        Ok(())
+    }
+
+    /// Takes the newer table, adds the accounts, and ends the allowances.
+    fn projects(&mut self) -> Result<(), ReadError> {
+        let Some(table) = self.values(projects::key, projects::decode)?.max_by_key(|table| table.version) else {
+            return Ok(());
+        };
+        self.batch.put(projects::key(self.new), projects::encode(&table));
+        let mut sums: BTreeMap<ProjectId, Account> = BTreeMap::new();
+        for (key, value) in self.records(account::prefix)? {
+            let source = Account::decode(&value)?;
+            let sum = sums.entry(account::parse(&key)?).or_default();
+            sum.tally.add_shard(&source.tally);
+            sum.round = sum.round.max(source.round);
+            if source.anchor.is_some() {
+                sum.anchor = source.anchor;
+            } else if sum.anchor.is_none() && source.tally != Default::default() {
+                let (_, _, shard, _) = keys::split(&key)?;
+                sum.anchor = read::slots(self.view, ShardId(shard as u32))?.nth(0);
+            }
+        }
+        for (project, sum) in sums.into_iter().filter(|(project, _)| table.get(*project).is_some()) {
+            self.batch.put(account::key(self.new, project), sum.without_allowance().encode());
+        }
+        Ok(())
+    }
+
+    /// Returns the sessions that stay open.
+    fn sessions(&mut self) -> Result<BTreeMap<SessionId, Session>, ReadError> {
+        let mut sessions = BTreeMap::new();
+        for (key, value) in self.records(session::prefix)? {
+            let found = Session::decode(&value)?;
+            let known = sessions.entry(session::parse(&key[PREFIX_BYTES..])?).or_insert(found);
+            known.acked = known.acked.max(found.acked);
+            known.declaration = known.declaration.zip(found.declaration).map(|(one, other)| union(one, other));
+        }
+        // The source that has ended a session has dropped its replies, locks and segments.
+        for (key, value) in self.records(ended_session::prefix)? {
+            let id = session::parse(&key[PREFIX_BYTES..])?;
+            sessions.remove(&id);
+            self.batch.put(ended_session::key(self.new, id), value);
+        }
+        for (id, session) in &sessions {
+            self.batch.put(session::key(self.new, *id), session.encode());
+        }
+        Ok(sessions)
+    }
+
+    fn replies(&mut self, sessions: &BTreeMap<SessionId, Session>) -> Result<(), ReadError> {
+        let mut replies: BTreeMap<(SessionId, u64), OpResults> = BTreeMap::new();
+        for (key, value) in self.records(op_result::shard_prefix)? {
+            let (id, record) = op_result::parse(&key[PREFIX_BYTES..])?;
+            if sessions.get(&id).is_some_and(|session| record >= op_result::record_of(session.acked)) {
+                replies.entry((id, record)).or_default().0.extend(OpResults::decode(&value)?.0);
+            }
+        }
+        for ((id, record), results) in replies {
+            self.batch.put(op_result::key(self.new, id, record), results.encode());
+        }
+        Ok(())
+    }
+}
+
+fn union(one: Declaration, other: Declaration) -> Declaration {
+    let holdings = match (one.holdings, other.holdings) {
+        (Holdings::Away, Holdings::Away) => Holdings::Away,
+        (one, other) => Holdings::Present(one.leased_slots().union(other.leased_slots())),
+    };
+    Declaration { number: one.number.max(other.number), holdings }
+}

@@ -1,0 +1,51 @@
+//! What the collectors free without a command.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt;
+use pando_types::InodeId;
+use tokio::time::sleep;
+
+use super::cluster::SimCluster;
+use super::mount::{SimMount, name};
+use crate::net::MOUNT;
+use crate::world::World;
+
+pub async fn leaks(world: Arc<World>) {
+    world.start_cluster(1, 1).await;
+    let mut stored = Vec::new();
+    for number in 0..2 {
+        let mount = SimMount::connect(&world, format!("{MOUNT}-{number}")).await;
+        let segment = mount.meta.segment_id(InodeId::ROOT).await.unwrap();
+        world.store.put(segment, vec![vec![0; 100].into()]).await.unwrap();
+        stored.push((mount, segment));
+    }
+    stored[0].0.set_silent(true);
+    sleep(Duration::from_secs(70 * 60)).await;
+    assert_eq!(world.store.list().map(|listed| listed.unwrap().0).collect::<Vec<_>>().await, [stored[1].1]);
+}
+
+pub async fn history(world: Arc<World>) {
+    let mount = SimCluster::start(world, 3, 3).await.library().await;
+    let mut directories = Vec::new();
+    for top in ["inside", "outside"] {
+        mount.mkdir(top).await.unwrap();
+        directories.push(mount.mkdir(&format!("{top}/d")).await.unwrap());
+        mount.meta.fragment(&format!("{top}/d")).await.unwrap();
+        sleep(Duration::from_secs(2)).await;
+        for number in 0..50 {
+            mount.create(&format!("{top}/d/{number}")).await.unwrap();
+        }
+    }
+    mount.meta.create_snapshot(mount.stat("inside").await.unwrap().inode, name("s"), 0).await.unwrap();
+    for directory in directories {
+        for number in 0..50 {
+            let file = name(&number.to_string());
+            let inode = mount.meta.lookup(directory, &file).await.unwrap().inode;
+            mount.meta.unlink(directory, &file, Some(inode)).await.unwrap();
+        }
+    }
+    sleep(Duration::from_secs(180)).await;
+    assert_eq!(mount.meta.kept().await.unwrap().inodes, 50);
+}
