@@ -94,13 +94,12 @@ fn work(cluster: &Cluster, mount: &Path) {
     fs::rename(mount.join("run/a"), mount.join("moved")).unwrap();
     assert_eq!(fs::read(mount.join("moved/model")).unwrap().len(), 3 << 20);
     assert_eq!(write(&mount.join("moved/large"), 9 << 20).unwrap_err().kind(), std::io::ErrorKind::QuotaExceeded);
-    fs::remove_file(mount.join("moved/large")).unwrap();
-    fs::remove_file(mount.join("moved/model")).unwrap();
-    write(&mount.join("moved/next"), 7 << 20).unwrap();
     nix::sys::statvfs::statvfs(mount).unwrap();
     on_path(cluster, &["du"], mount, &[]);
     on_path(cluster, &["rm", "-r"], &mount.join("moved"), &[]);
     assert!(begun.elapsed() < Duration::from_secs(20), "{:?}", begun.elapsed());
+    // A new leader keeps deleted files for the sessions that it has not heard from.
+    wait_for("the room of the removed tree", DEADLINE, || write(&mount.join("next"), 7 << 20).ok());
 }
 
 #[test]

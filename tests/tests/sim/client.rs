@@ -168,7 +168,7 @@ impl Client {
         reply
     }
 
-    /// Waits until the leaders have not changed for two rounds of this client's polling. A new
+    /// Waits until the leaders have not changed for some rounds of polling and balancing. A new
     /// leader delays changes until the client has polled it, and a cut link stalls a round.
     async fn wait_attached(&self) {
         let mut before = Vec::new();
@@ -178,7 +178,7 @@ impl Client {
                 return;
             }
             before = leaders;
-            tokio::time::sleep(2 * TRY_TIMEOUT).await;
+            tokio::time::sleep(4 * TRY_TIMEOUT).await;
         }
     }
 

@@ -150,7 +150,7 @@ async fn split(world: &World, node: NodeId) {
     if map.shards.len() < SHARDS_MAX {
         let shard = world.random.pick(&map.shards).id;
         let split = world.ask(&address(node), SplitShard { shard }).await.map(|_| shard);
-        world.record(&"split", &split.map_err(|error| error.detail));
+        world.record(&"split", &split.map_err(|error| error.errno));
     }
 }
 
