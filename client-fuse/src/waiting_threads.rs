@@ -11,6 +11,7 @@ use std::os::fd::RawFd;
 use std::sync::mpsc::{self, SyncSender};
 
 use nix::errno::Errno;
+use nix::sys::signal::{SigSet, Signal};
 
 /// The work that waits to get its thread, which takes microseconds.
 const QUEUE_MAX: usize = 1024;
@@ -29,7 +30,7 @@ impl WaitingThreads {
             if let Err(error) = leave_descriptor_table(devices) {
                 tracing::error!(%error, "close_range(2) is refused, so this mount may hang after a crash");
             }
-            // A thread shares the table of the one that starts it.
+            // A thread shares the table and the signal mask of the one that starts it.
             for work in queue {
                 pool.spawn_blocking(work);
             }
@@ -44,6 +45,10 @@ impl WaitingThreads {
 }
 
 fn leave_descriptor_table(devices: [RawFd; 2]) -> io::Result<()> {
+    // A handler writes to a descriptor, so a signal that ran it on this thread would be lost.
+    let mut blocked = SigSet::all();
+    [Signal::SIGSEGV, Signal::SIGBUS].into_iter().for_each(|fault| blocked.remove(fault));
+    blocked.thread_block()?;
     let mut kept = Vec::from(devices.map(RawFd::cast_unsigned));
     for entry in fs::read_dir("/proc/self/fd")?.flatten() {
         if fs::read_link(entry.path()).is_ok_and(|target| target.as_os_str() == "anon_inode:[eventfd]") {
@@ -63,4 +68,18 @@ fn leave_descriptor_table(devices: [RawFd; 2]) -> io::Result<()> {
         first = descriptor.saturating_add(1);
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn threads_leave_signals_to_those_that_can_handle_them() {
+        let (sender, masks) = mpsc::sync_channel(1);
+        let threads = WaitingThreads::start([1, 2]).unwrap();
+        threads.spawn(Box::new(move || sender.send(SigSet::thread_get_mask().unwrap()).unwrap()));
+        let mask = masks.recv().unwrap();
+        assert!([Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP].into_iter().all(|signal| mask.contains(signal)));
+    }
 }
