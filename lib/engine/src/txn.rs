@@ -353,7 +353,12 @@ impl<'v, V: View> Txn<'v, V> {
 
     /// Subtracts a slot's usage from the shard's totals, and returns that usage.
     pub fn subtract_usage(&mut self, slot: SlotId) -> Result<SlotUsage, EngineError> {
+        let was_changed = self.usages.contains_key(&slot);
         let usage = *self.usage(slot)?;
+        // Whether a slot without inodes gets here depends on the batch, so it must get no record.
+        if !was_changed && self.level >= FeatureLevel::ELASTICITY {
+            self.usages.remove(&slot);
+        }
         let wrong = || Corrupt(format!("slot {slot} has a higher usage than its shard"));
         self.state.inodes = self.state.inodes.checked_sub(usage.inodes).ok_or_else(wrong)?;
         self.state.bytes = self.state.bytes.checked_sub(usage.bytes).ok_or_else(wrong)?;

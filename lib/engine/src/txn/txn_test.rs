@@ -83,3 +83,14 @@ fn slot_allocates_each_id_once_until_it_is_exhausted() {
     assert_eq!(txn.next_inode(SlotId(3)).unwrap(), Some(InodeId::new(SlotId(3), (1 << 44) - 1)));
     assert_eq!(txn.next_inode(SlotId(3)).unwrap(), None);
 }
+
+#[test]
+fn split_gives_no_record_to_a_slot_without_inodes() {
+    let kv = MemKv::new();
+    let view = kv.view();
+    let mut txn = Txn::new(&view, ShardId(0), None, Slots::all(), Arc::default());
+    txn.level = FeatureLevel::ELASTICITY;
+    txn.subtract_usage(SlotId(7)).unwrap();
+    kv.write(txn.finish().unwrap().batch).unwrap();
+    assert_eq!(kv.view().get(&usage::key(SlotId(7))).unwrap(), None);
+}
