@@ -110,7 +110,7 @@ impl RecallQueue {
 
     /// Has the waiting poll answered, so that the next one brings a summary from after `time`.
     pub fn hurry_summary(&mut self, time: Instant) {
-        if self.summary_wanted.replace(time) < Some(time) {
+        if !self.is_summary_enough(time) && self.summary_wanted.replace(time) < Some(time) {
             self.wake.notify_one();
         }
     }
@@ -118,9 +118,19 @@ impl RecallQueue {
     /// Returns whether this is the summary that [`Self::hurry_summary`] has asked for.
     pub fn set_summary(&mut self, summary: Option<OpenSummary>) -> bool {
         self.summary = summary;
-        let is_enough =
-            |wanted: &mut Instant| self.summary.as_ref().is_none_or(|summary| summary.after >= Some(*wanted));
-        self.summary_wanted.take_if(is_enough).is_some()
+        let Some(wanted) = self.summary_wanted else { return false };
+        if !self.is_summary_enough(wanted) {
+            // The client has polled in another way meanwhile. Only its next poll is new enough.
+            self.wake.notify_one();
+            return false;
+        }
+        self.summary_wanted = None;
+        true
+    }
+
+    /// A client without a summary is asked about each file.
+    fn is_summary_enough(&self, time: Instant) -> bool {
+        self.summary.as_ref().is_none_or(|summary| summary.after >= Some(time))
     }
 
     fn push(&mut self, message: Message) -> u64 {
@@ -157,5 +167,27 @@ impl RecallQueue {
             }
         }
         recalled
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn polls_are_answered_at_once_until_a_summary_is_new_enough() {
+        let [old, wanted] = [Instant::now(), Instant::now() + POLL_TTL];
+        let summary = |time| Some(OpenSummary { ranges: Vec::new(), after: Some(time) });
+        let is_woken = |queue: &RecallQueue| queue.wake.notified().now_or_never().is_some();
+        let mut queue = RecallQueue::new(old);
+        queue.set_summary(summary(old));
+        queue.hurry_summary(wanted);
+        assert!(is_woken(&queue));
+        assert!(!queue.set_summary(summary(old)) && is_woken(&queue));
+        assert!(queue.set_summary(summary(wanted)));
+        queue.hurry_summary(wanted);
+        assert!(!is_woken(&queue));
     }
 }
