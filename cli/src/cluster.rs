@@ -285,7 +285,7 @@ impl AdminConnection {
         };
         let shards = &report.shard_map.shards;
         let is_partial = shards.len() > 1 && shards.iter().any(|shard| shard.leader.is_some());
-        report.outage.filter(|_| !is_partial || self.meta.has_met_outage())
+        report.outage.filter(|_| !is_partial || self.meta.met_outage().is_some())
     }
 
     async fn to(address: String, pool: Pool) -> anyhow::Result<AdminConnection> {

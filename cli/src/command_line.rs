@@ -87,6 +87,9 @@ fn definition() -> clap::Command {
 
 /// Runs the chosen verb.
 pub fn run(cli: &Cli) -> anyhow::Result<ExitCode> {
+    if works_through_mount(&cli.verb) {
+        crate::output::outage_notice::watch();
+    }
     match &cli.verb {
         #[cfg(all(feature = "mount", feature = "server"))]
         Verb::Up(args) => verbs::up::run(args, cli.json),
@@ -135,6 +138,27 @@ pub fn run(cli: &Cli) -> anyhow::Result<ExitCode> {
         Verb::Completions(args) => verbs::completions::run(args, definition()),
         Verb::ManPages(args) => verbs::man_pages::run(args, definition()),
     }
+}
+
+fn works_through_mount(verb: &Verb) -> bool {
+    use Verb::*;
+    matches!(
+        verb,
+        Snapshot(_)
+            | Clone(_)
+            | Import(_)
+            | Trash(_)
+            | Quota(_)
+            | Du(_)
+            | Qos(_)
+            | Checkpoint(_)
+            | Warm(_)
+            | Flush(_)
+            | Rm(_)
+            | Report(_)
+            | Query(_)
+            | Insight(_)
+    )
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use pando_client::pando_attributes::{FileOrigin, PandoAttribute};
+use pando_client::pando_attributes::{FileOrigin, OUTAGE, PandoAttribute};
 use pando_workflows::attributes;
 use serde_json::Number;
 
@@ -36,9 +36,17 @@ pub fn metrics(path: &Path) -> anyhow::Result<MetricSample> {
     Ok(lines.filter_map(|(name, value)| Some((name.to_owned(), value.parse().ok()?))).collect())
 }
 
+/// Why calls on the mount that contains `path` wait, if a shard is down.
+pub fn outage(path: &Path) -> Option<String> {
+    String::from_utf8(read_name(path, OUTAGE).ok()?).ok().filter(|cause| !cause.is_empty())
+}
+
 fn read(path: &Path, attribute: PandoAttribute) -> io::Result<Vec<u8>> {
+    read_name(path, attribute.system_name().unwrap_or(attribute.name()))
+}
+
+fn read_name(path: &Path, name: &'static str) -> io::Result<Vec<u8>> {
     let path = enclosing(path).map_or_else(|| path.to_owned(), |(point, _)| point);
-    let name = attribute.system_name().unwrap_or(attribute.name());
     let (sender, answer) = mpsc::sync_channel(1);
     std::thread::Builder::new().spawn(move || sender.send(attributes::read(&path, name)).ok())?;
     answer.recv_timeout(ANSWER_TIME_MAX).map_err(|_| io::Error::other("its process does not answer"))?

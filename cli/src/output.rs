@@ -9,6 +9,7 @@ pub mod escape;
 pub mod file_walk;
 pub mod human;
 pub mod nodes;
+pub mod outage_notice;
 pub mod progress;
 pub mod projects;
 pub mod reported_files;

@@ -193,6 +193,11 @@ impl Client {
         self.meta().root()
     }
 
+    /// A sentence if a call has lately had to wait for a shard without a majority.
+    pub fn met_outage(&self) -> Option<String> {
+        self.meta().met_outage()
+    }
+
     /// The addresses of all nodes, as [`Client::connect`] takes them.
     pub fn addresses(&self) -> String {
         self.meta().addresses()

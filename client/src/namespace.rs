@@ -651,6 +651,10 @@ impl Metadata for Namespace {
         Box::pin(self.meta.segment_id(inode))
     }
 
+    fn staging_outage(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.meta.wait_until_root_is_down())
+    }
+
     fn stage(&self, session: SessionId, location: String, is_stored: bool) -> BoxFuture<'_, Result<(), FsError>> {
         Box::pin(self.meta.report_staged(session, location, is_stored))
     }

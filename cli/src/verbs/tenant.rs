@@ -145,14 +145,22 @@ async fn perform(connection: &AdminConnection, verb: &Verb) -> anyhow::Result<(V
 }
 
 async fn list(connection: &AdminConnection) -> anyhow::Result<(Value, Text)> {
-    let mut rows = vec![["name", "state", "bytes", "inodes", "root"].map(str::to_owned)];
+    let mut rows = vec![["name", "state", "bytes", "inodes", "root", "pool"].map(str::to_owned)];
     let mut values = Vec::new();
     let placement = tenant_pools::placement(connection).await?;
     for report in tenants::list(connection).await? {
         let root = connection.watch(connection.meta.path_of(report.id.directory())).await?;
         let [bytes, inodes] = usage(&report);
-        rows.push([name(&report), state(&report).into(), bytes, inodes, escape::name(&root)]);
-        values.push(as_value(&report, &root, tenant_pools::of(&placement, report.id)));
+        let pool = tenant_pools::of(&placement, report.id);
+        rows.push([
+            name(&report),
+            state(&report).into(),
+            bytes,
+            inodes,
+            escape::name(&root),
+            pool.unwrap_or("-").into(),
+        ]);
+        values.push(as_value(&report, &root, pool));
     }
     Ok((values.into(), output::columns(&rows)))
 }

@@ -59,6 +59,10 @@ pub(crate) trait Metadata: Send + Sync + 'static {
     fn stage(&self, _session: SessionId, _location: String, _is_stored: bool) -> BoxFuture<'_, Result<(), FsError>> {
         Box::pin(async { Err(FsError::bug("staging is not supported")) })
     }
+    /// Returns once it is known that [`Metadata::stage`] would have to wait for an outage.
+    fn staging_outage(&self) -> BoxFuture<'_, ()> {
+        Box::pin(std::future::pending())
+    }
     /// The sessions that have staged segments, each with the location of its staging folder.
     fn staged(&self) -> BoxFuture<'_, Result<Vec<(SessionId, String)>, FsError>> {
         Box::pin(async { Ok(Vec::new()) })

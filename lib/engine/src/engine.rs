@@ -309,6 +309,8 @@ mod harness_test;
 #[cfg(test)]
 mod intent_test;
 #[cfg(test)]
+mod interim_test;
+#[cfg(test)]
 mod level_test;
 #[cfg(test)]
 mod logged_test;

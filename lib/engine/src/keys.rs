@@ -28,8 +28,10 @@ pub mod file_lock;
 pub mod foreign;
 pub mod frozen;
 pub mod history;
+pub mod home_snapshot;
 pub mod inode;
 pub mod intent;
+pub mod interim_snapshots;
 pub mod layout;
 pub mod level;
 pub mod logged;
@@ -109,6 +111,8 @@ pub enum KeyKind {
     Note = 0x2e,
     /// The object of a segment that is not in the store yet.
     Logged = 0x2f,
+    /// The name of a snapshot of a directory.
+    HomeSnapshot = 0x30,
     /// Clock, generation, session counter and totals of a shard.
     State = 0x40,
     /// The mark of the last applied batch.
@@ -153,11 +157,13 @@ pub enum KeyKind {
     Frozen = 0x5e,
     /// A session that has ended lately.
     EndedSession = 0x5f,
+    /// The changes of snapshots that shard 0 has yet to adopt.
+    InterimSnapshots = 0x60,
 }
 
 impl KeyKind {
     /// Every kind, in key order.
-    pub const ALL: [KeyKind; 44] = {
+    pub const ALL: [KeyKind; 46] = {
         use KeyKind::*;
         [
             Counter,
@@ -182,6 +188,7 @@ impl KeyKind {
             Foreign,
             Note,
             Logged,
+            HomeSnapshot,
             State,
             Applied,
             Session,
@@ -204,6 +211,7 @@ impl KeyKind {
             AccessKey,
             Frozen,
             EndedSession,
+            InterimSnapshots,
         ]
     };
 
@@ -254,6 +262,8 @@ impl KeyKind {
             KeyKind::SlotLink => Format::SlotLink,
             KeyKind::Frozen => Format::Frozen,
             KeyKind::EndedSession => Format::EndedSession,
+            KeyKind::HomeSnapshot => Format::HomeSnapshot,
+            KeyKind::InterimSnapshots => Format::InterimSnapshots,
         }
     }
 
@@ -355,8 +365,8 @@ mod tests {
             bytes,
             [
                 0x10, 0x11, 0x12, 0x13, 0x1e, 0x1f, 0x20, 0x21, 0x22, 0x23, 0x24, 0x25, 0x26, 0x27, 0x28, 0x29, 0x2a,
-                0x2b, 0x2c, 0x2d, 0x2e, 0x2f, 0x40, 0x41, 0x42, 0x43, 0x47, 0x48, 0x49, 0x4a, 0x4b, 0x4c, 0x4d, 0x4e,
-                0x4f, 0x50, 0x58, 0x59, 0x5a, 0x5b, 0x5c, 0x5d, 0x5e, 0x5f
+                0x2b, 0x2c, 0x2d, 0x2e, 0x2f, 0x30, 0x40, 0x41, 0x42, 0x43, 0x47, 0x48, 0x49, 0x4a, 0x4b, 0x4c, 0x4d,
+                0x4e, 0x4f, 0x50, 0x58, 0x59, 0x5a, 0x5b, 0x5c, 0x5d, 0x5e, 0x5f, 0x60
             ],
             "byte values are never reused"
         );

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use pando_types::holdings::{Declaration, Holdings};
+use pando_types::interim::InterimSnapshots;
 use pando_types::placement::MergeOrigin;
 use pando_types::{FeatureLevel, ProjectId, SessionId, ShardId};
 
@@ -15,7 +16,10 @@ use crate::keys::op_result::{self, OpResults};
 use crate::keys::session::{self, Session};
 use crate::keys::shard::{self, ShardState};
 use crate::keys::slots::{self, Slots};
-use crate::keys::{self, PREFIX_BYTES, after, ended_session, frozen, level, projects, removed, snapshots};
+use crate::keys::{
+    self, PREFIX_BYTES, after, ended_session, frozen, home_snapshot, interim_snapshots, level, projects, removed,
+    snapshots,
+};
 use crate::kv::{Batch, Record, View};
 use crate::read;
 
@@ -33,6 +37,7 @@ pub fn merge(view: &impl View, new: ShardId, origin: &MergeOrigin) -> Result<Opt
     }
     let mut merge = Merge { view, sources: origin.sources, new, batch };
     merge.state()?;
+    merge.snapshots()?;
     merge.projects()?;
     let sessions = merge.sessions()?;
     merge.replies(&sessions)?;
@@ -88,8 +93,25 @@ impl<V: View> Merge<'_, V> {
         self.batch.put(slots::key(self.new), Slots::of(runs).encode());
         let highest = self.values(level::key, level::decode)?.fold(FeatureLevel::ELASTICITY, Ord::max);
         self.batch.put(level::key(self.new), level::encode(highest));
+        Ok(())
+    }
+
+    /// Takes the newer list, with the interim changes of both.
+    fn snapshots(&mut self) -> Result<(), ReadError> {
+        let mut interim = InterimSnapshots::default();
+        self.values(interim_snapshots::key, interim_snapshots::decode)?.for_each(|other| interim.absorb(other));
         let newest = self.values(snapshots::key, snapshots::decode)?.max_by_key(|list| list.version);
-        self.batch.put(snapshots::key(self.new), snapshots::encode(&newest.unwrap_or_default()));
+        let list = interim.amend(newest.unwrap_or_default());
+        for source in self.sources {
+            let owned = read::slots(self.view, source)?;
+            for snapshot in read::snapshots(self.view, source)?.live {
+                if owned.has(snapshot.directory.slot()) && !list.include(snapshot) {
+                    self.batch.delete(home_snapshot::key(snapshot));
+                }
+            }
+        }
+        self.batch.put(snapshots::key(self.new), snapshots::encode(&list));
+        self.batch.put(interim_snapshots::key(self.new), interim_snapshots::encode(&interim));
         Ok(())
     }
 

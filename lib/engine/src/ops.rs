@@ -29,6 +29,7 @@ mod file_lock;
 mod fragment;
 pub(crate) mod freeze;
 mod intent;
+mod interim;
 mod link;
 mod logged;
 mod names;
@@ -202,13 +203,11 @@ fn dispatch<V: View>(txn: &mut Txn<'_, V>, op: OpId, command: &Command) -> Resul
         Command::CloneFiles(clone) => clone::clone_files(txn, clone),
         Command::Lock { inode, change } => file_lock::change(txn, op.session, *inode, change),
         Command::Stage { session, place } => staged::set(txn, *session, place.as_deref()),
-        Command::SetSnapshots(snapshots) => snapshots::set(txn, snapshots),
-        Command::EndGeneration => snapshots::end_generation(txn),
         Command::DropHistory { records } => snapshots::drop_history(txn, records),
-        Command::CreateSnapshot { directory, name } => snapshots::create(txn, *directory, name, None),
-        Command::CreateUserSnapshot { directory, name, uid } => snapshots::create(txn, *directory, name, Some(*uid)),
         Command::ReportStaged { session, place, is_stored } => staged::report(txn, *session, place, *is_stored),
-        Command::DeleteSnapshot { directory, name } => snapshots::delete(txn, *directory, name),
+        Command::CreateSnapshot { .. } | Command::CreateUserSnapshot { .. } | Command::DeleteSnapshot { .. }
+        | Command::CreateSnapshotAtHome { .. } | Command::DeleteSnapshotAtHome { .. } | Command::AmendSnapshots(_)
+        | Command::SetSnapshots(_) | Command::EndGeneration => change_snapshots(txn, command),
         Command::SetSchedule(schedule) => snapshots::schedule(txn, schedule),
         Command::SetProjects(table) => projects::set(txn, table),
         Command::MarkProject { directory } => retag::mark(txn, *directory),
@@ -226,6 +225,24 @@ fn dispatch<V: View>(txn: &mut Txn<'_, V>, op: OpId, command: &Command) -> Resul
         Command::Annotate { inodes, notes } => note::annotate(txn, inodes, notes),
         Command::Decide(_) | Command::NearQuota(_) => unreachable!("`execute` takes the commands that wrap another"),
     })
+}
+
+fn change_snapshots<V: View>(txn: &mut Txn<'_, V>, command: &Command) -> Result<Reply, OpError> {
+    match command {
+        Command::CreateSnapshot { directory, name } => snapshots::create(txn, *directory, name, None),
+        Command::CreateUserSnapshot { directory, name, uid } => snapshots::create(txn, *directory, name, Some(*uid)),
+        Command::DeleteSnapshot { directory, name } => snapshots::delete(txn, *directory, name),
+        Command::CreateSnapshotAtHome { directory, name, generation, .. } => {
+            interim::create(txn, *directory, name, *generation)
+        }
+        Command::DeleteSnapshotAtHome { directory, name, generation } => {
+            interim::delete(txn, *directory, name, *generation)
+        }
+        Command::AmendSnapshots(amendment) => interim::amend(txn, amendment),
+        Command::SetSnapshots(list) => snapshots::set(txn, list, &Default::default()),
+        Command::EndGeneration => snapshots::end_generation(txn),
+        _ => unreachable!("the command is not about snapshots"),
+    }
 }
 
 fn change_sessions<V: View>(txn: &mut Txn<'_, V>, command: &Command) -> Result<Reply, OpError> {

@@ -2,6 +2,7 @@
 //!
 //! Not here: the verbs (`meta.rs`), retries within one session (`retry.rs`).
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -229,7 +230,7 @@ impl Calls {
             }
         });
         let session = ClientSession::new(opened?, &connection.state);
-        older_shards.into_iter().for_each(|(shard, _)| _ = session.start_asking(shard));
+        older_shards.into_iter().for_each(|(shard, _)| session.note_no_copy(shard));
         if let Some(file) = file {
             file.write(session.id);
         }
@@ -278,15 +279,22 @@ impl Calls {
         drop(opening);
         // A shard that is being joined must be told too.
         let _ = timeout_at(halfway, session.wait_for_joins()).await;
-        self.close_at_shards(session.id, begun + CLOSE_TIME_MAX, |shard| session.has_joined(shard)).await;
+        self.close_at_shards(session.id, begun + CLOSE_TIME_MAX, |shard| session.may_be_known_to(shard)).await;
     }
 
+    /// Goes on with the shards that the answers make known.
     async fn close_at_shards(&self, session: SessionId, deadline: Instant, includes: impl Fn(ShardId) -> bool) {
-        let shards = self.connection.router.shards().into_iter().filter(|(shard, _)| includes(*shard));
-        let requests =
-            shards.map(|(shard, slot)| self.connection.call(slot, CloseSession { shard, session }, deadline));
-        for error in join_all(requests).await.into_iter().filter_map(Result::err) {
-            tracing::debug!(%error, %session, "cannot close a session at a shard; it will expire there");
+        let mut told = BTreeSet::new();
+        loop {
+            let mut shards = self.connection.router.shards();
+            shards.retain(|(shard, _)| includes(*shard) && told.insert(*shard));
+            if shards.is_empty() {
+                return;
+            }
+            let close = |(shard, slot)| self.connection.call(slot, CloseSession { shard, session }, deadline);
+            for error in join_all(shards.into_iter().map(close)).await.into_iter().filter_map(Result::err) {
+                tracing::debug!(%error, %session, "cannot close a session at a shard; it will expire there");
+            }
         }
     }
 }

@@ -137,6 +137,8 @@ fn command_to_repeat(command: &Command) -> Option<Command> {
         | Command::RemoveXattr { .. }
         | Command::CreateSnapshot { .. }
         | Command::CreateUserSnapshot { .. }
+        | Command::CreateSnapshotAtHome { .. }
+        | Command::DeleteSnapshotAtHome { .. }
         | Command::DeleteSnapshot { .. } => Some(command.clone()),
         Command::Deliver(delivery) => {
             let is_commit =

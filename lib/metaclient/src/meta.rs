@@ -23,6 +23,7 @@ mod placement;
 mod projects;
 mod remove;
 mod scan;
+mod snapshot_names;
 mod snapshots;
 mod take_over;
 

@@ -9,13 +9,14 @@ use parking_lot::Mutex;
 
 /// A report is believed for this long. A waiting call gets the next one after two silent replicas.
 const VALID_TIME: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Default)]
 pub(crate) struct ShardOutages {
     /// When each shard was last reported as down, unless it has answered since.
     down: DashMap<ShardId, Instant>,
-    /// When a call last had to wait for such a shard.
-    last_wait: Mutex<Option<Instant>>,
+    /// When a call last had to wait for such a shard, and the sentence that names it.
+    last_wait: Mutex<Option<(Instant, String)>>,
 }
 
 impl ShardOutages {
@@ -24,8 +25,21 @@ impl ShardOutages {
         if *error == FsError::shard_down(asked) {
             self.down.insert(asked, Instant::now());
         }
-        if !is_background(request) && !is_recent(self.last_wait.lock().replace(Instant::now())) {
-            tracing::warn!("calls wait, because {}", error.detail);
+        self.note_wait(request, error);
+    }
+
+    /// Records an attempt without an answer. Other calls may have found out why.
+    pub(crate) fn note_silence(&self, asked: ShardId, request: &Request) {
+        if self.is_down(asked) {
+            self.note_wait(request, &FsError::shard_down(asked));
+        }
+    }
+
+    fn note_wait(&self, request: &Request, error: &FsError) {
+        let Some(cause) = error.quoted_outage().filter(|_| !is_background(request)) else { return };
+        let earlier = self.last_wait.lock().replace((Instant::now(), cause.to_owned()));
+        if !is_recent(earlier.map(|(at, _)| at)) {
+            tracing::warn!("calls wait, because {cause}");
         }
     }
 
@@ -37,8 +51,16 @@ impl ShardOutages {
         is_recent(self.down.get(&shard).map(|at| *at))
     }
 
-    pub(crate) fn has_delayed_call(&self) -> bool {
-        is_recent(*self.last_wait.lock())
+    /// Returns once the shard is reported as down.
+    pub(crate) async fn wait_until_down(&self, shard: ShardId) {
+        while !self.is_down(shard) {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Why a call has lately had to wait, if one has.
+    pub(crate) fn cause_of_delay(&self) -> Option<String> {
+        self.last_wait.lock().clone().filter(|(at, _)| is_recent(Some(*at))).map(|(_, cause)| cause)
     }
 }
 
@@ -50,6 +72,11 @@ fn is_recent(time: Option<Instant>) -> bool {
 fn is_background(request: &Request) -> bool {
     matches!(
         request,
-        Request::File(FileRequest::KeepAlive(_) | FileRequest::PollRecalls(_) | FileRequest::TakeBandwidth(_))
+        Request::File(
+            FileRequest::KeepAlive(_)
+                | FileRequest::PollRecalls(_)
+                | FileRequest::TakeBandwidth(_)
+                | FileRequest::CloseSession(_)
+        )
     )
 }

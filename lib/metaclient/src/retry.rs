@@ -118,6 +118,7 @@ pub(crate) fn call<'a>(
                 Err(error) => {
                     // A silent leader will soon count as a follower.
                     router.avoided.add(&address, sent);
+                    router.outages.note_silence(router.shard(slot), &message.request);
                     attempts.after_rpc_error(router, slot, &address, error, policy)
                 }
             };
@@ -224,12 +225,13 @@ impl Attempts {
 
     fn note_outage(&mut self, router: &Router, slot: SlotId, request: &Request, result: &Result<Response, FsError>) {
         match result {
-            Err(error) if error.is_shard_down() => {
+            Err(error) if error.quoted_outage().is_some() => {
                 router.outages.note(router.shard(slot), request, error);
                 self.outage = Some(error.detail.clone());
             }
             Err(_) => {}
-            Ok(_) => request.named_shard().into_iter().for_each(|shard| router.outages.note_answer(shard)),
+            Ok(_) if request.named_shard().is_some() => router.outages.note_answer(router.shard(slot)),
+            Ok(_) => {}
         }
     }
 

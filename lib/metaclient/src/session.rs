@@ -29,6 +29,8 @@ pub(crate) struct ClientSession {
     polled: Mutex<BTreeSet<ShardId>>,
     /// The shards that have been asked whether they know the session, or that are older than it.
     asked: Mutex<BTreeSet<ShardId>>,
+    /// The shards that have not got the session by a split or a merge.
+    without_copy: Mutex<BTreeSet<ShardId>>,
     /// Held while a shard is being joined. A shard that is down must not delay the others.
     joining: Mutex<BTreeMap<ShardId, Arc<tokio::sync::Mutex<()>>>>,
     window: Mutex<Window>,
@@ -97,6 +99,7 @@ impl ClientSession {
             joined: RwLock::new(BTreeMap::from([(ShardId(0), StateRecord::default())])),
             polled: Mutex::default(),
             asked: Mutex::default(),
+            without_copy: Mutex::default(),
             joining: Mutex::default(),
             window: Mutex::new(window),
             freed: Notify::new(),
@@ -220,6 +223,15 @@ impl ClientSession {
     /// Returns true once for each shard, or again after [`Self::ask_again`].
     pub(crate) fn start_asking(&self, shard: ShardId) -> bool {
         self.asked.lock().insert(shard)
+    }
+
+    pub(crate) fn note_no_copy(&self, shard: ShardId) {
+        self.asked.lock().insert(shard);
+        self.without_copy.lock().insert(shard);
+    }
+
+    pub(crate) fn may_be_known_to(&self, shard: ShardId) -> bool {
+        self.has_joined(shard) || !self.without_copy.lock().contains(&shard)
     }
 
     pub(crate) fn ask_again(&self, shard: ShardId) {

@@ -384,6 +384,13 @@ pub enum Command {
     /// Moves the names of a small directory back from its fragments, and removes those. EAGAIN
     /// unless `names` has all names, in order.
     Unfragment { directory: InodeId, names: Vec<FileName> },
+    /// Names a snapshot in the shard of its directory, while shard 0 is down. The leader makes the
+    /// snapshot first, and fills in `generation`. Without that: EXDEV, so that shard 0 is asked.
+    CreateSnapshotAtHome { directory: InodeId, name: FileName, uid: Option<u32>, generation: Option<Generation> },
+    /// The same for a deletion. ENOENT unless the name is that of `generation`.
+    DeleteSnapshotAtHome { directory: InodeId, name: FileName, generation: Option<Generation> },
+    /// A leader's step for such changes.
+    AmendSnapshots(Box<crate::interim::SnapshotAmendment>),
 }
 
 /// Whether the attribute of a [`Command::SetXattr`] may or must exist.

@@ -78,6 +78,8 @@ pub struct FsError {
     pub detail: String,
 }
 
+const NO_MAJORITY: &str = " has no majority; `pando status` shows which nodes to start";
+
 impl FsError {
     /// A refusal that needs no explanation beyond its errno.
     pub fn user(errno: Errno) -> FsError {
@@ -102,13 +104,20 @@ impl FsError {
 
     /// The request needs a shard that has been without a majority for longer than an election.
     pub fn shard_down(shard: ShardId) -> FsError {
-        let detail = format!("shard {shard} has no majority; `pando status` shows which nodes to start");
+        let detail = format!("shard {shard}{NO_MAJORITY}");
         FsError { kind: ErrorKind::Unavailable, errno: Errno::EHOSTDOWN, detail }
     }
 
     /// Whether this is an [`FsError::shard_down`].
     pub fn is_shard_down(&self) -> bool {
         self.errno == Errno::EHOSTDOWN
+    }
+
+    /// The sentence of an [`FsError::shard_down`], also if this error only quotes it.
+    pub fn quoted_outage(&self) -> Option<&str> {
+        let middle = self.detail.find(NO_MAJORITY)?;
+        let start = self.detail[..middle].rfind("shard ")?;
+        Some(&self.detail[start..middle + NO_MAJORITY.len()])
     }
 
     /// The request names a shard that a merge has replaced.

@@ -74,6 +74,8 @@ impl FeatureLevel {
     /// Slots record their links, accounts follow their slots, and a quota is shared out by the
     /// shard of its directory.
     pub const REACH: FeatureLevel = FeatureLevel(3);
+    /// The shard of a directory knows the names of its snapshots, and stands in for shard 0.
+    pub const INTERIM_SNAPSHOTS: FeatureLevel = FeatureLevel(3);
 
     /// The oldest release that can run at this level, if this program knows the level.
     pub fn first_release(self) -> Option<Release> {

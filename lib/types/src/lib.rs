@@ -25,6 +25,7 @@ pub mod holdings;
 pub mod ids;
 pub mod input;
 pub mod intent;
+pub mod interim;
 pub mod level;
 pub mod limits;
 pub mod name;

@@ -25,6 +25,8 @@ pub const WARM: &str = "pando.warm";
 pub const SYNCED: &str = "pando.synced";
 /// The time that the mount gives to a write now, in nanoseconds since 1970.
 pub const TIME: &str = "pando.time";
+/// A sentence if calls on the mount wait for a shard that is down, and otherwise empty.
+pub const OUTAGE: &str = "system.pando.outage";
 
 /// An extended attribute that a mount computes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

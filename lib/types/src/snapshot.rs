@@ -22,7 +22,7 @@ pub struct Snapshot {
     pub directory: InodeId,
 }
 
-/// A snapshot with its name and creation time. Only shard 0 stores these.
+/// A snapshot with its name and creation time.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NamedSnapshot {
     pub snapshot: Snapshot,
@@ -91,6 +91,11 @@ impl Snapshots {
     /// Whether the generation is known to have no snapshot, so that its history may be dropped.
     pub fn lack_generation(&self, generation: Generation) -> bool {
         generation <= self.upto && self.live.binary_search_by_key(&generation, |snapshot| snapshot.generation).is_err()
+    }
+
+    /// Whether this snapshot is in the list.
+    pub fn include(&self, snapshot: Snapshot) -> bool {
+        self.live.binary_search(&snapshot).is_ok()
     }
 
     /// Whether a directory has a snapshot.

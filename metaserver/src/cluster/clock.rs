@@ -15,8 +15,8 @@ use tokio::time::Instant;
 
 /// How long the first change after a start waits for another node's clock: several surveys.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
-/// A generation in a message is ignored if it is further ahead than this. No cluster takes that
-/// many snapshots while a node is down.
+/// A generation in a request is ignored if it is further ahead than this. A node that is so far
+/// behind catches up by the first answer of another.
 const GENERATIONS_AHEAD_MAX: u64 = 1 << 20;
 
 /// A node's wall time and generation. Clones share their state.
@@ -112,7 +112,7 @@ impl Clock {
         Generation(self.generation.load(Ordering::Acquire))
     }
 
-    /// Advances the generation to one that a local replica has reached.
+    /// Advances the generation to one that a replica or another node has reached.
     pub(crate) fn advance_to(&self, generation: Generation) {
         self.generation.fetch_max(generation.0, Ordering::AcqRel);
     }

@@ -14,6 +14,7 @@ use pando_types::{
 use tokio::time::Instant;
 use tracing::warn;
 
+use super::removed::is_removed;
 use super::{logged, snapshots};
 use crate::node::LocalNode;
 use crate::replica::Replica;
@@ -56,6 +57,11 @@ async fn apply(
 ) -> Result<(), FsError> {
     let directory = schedule.directory;
     let made = replica.read(|view| read::named_snapshots(view, &[directory])).await?;
+    // Only while shard 0 is down can the last snapshot be deleted, and then the directory.
+    if made.is_empty() && is_removed(node, directory).await? {
+        let ended = Schedule { keep: 0, ..schedule.clone() };
+        return check_reply(replica.proposer.propose_own(Command::SetSchedule(ended)).await?);
+    }
     node.cluster.clock.wait_checked().await;
     let (is_due, old) = due(schedule, made, node.cluster.clock.now());
     let mut result = Ok(());

@@ -1,9 +1,10 @@
 //! Creates and deletes snapshots. Shard 0 ends the generation, and its leader makes all other
 //! shards end it too.
 //!
-//! Not here: keeping history (engine), dropping it (`collect/history.rs`). Invariants: a snapshot
-//! is acknowledged only after every shard of its tree has ended its generation, so it contains no
-//! later change; every leader of shard 0 keeps the other shards' snapshot lists current.
+//! Not here: keeping history (engine), dropping it (`collect/history.rs`), and the time while
+//! shard 0 is down (`snapshots/at_home.rs`). Invariants: a snapshot is acknowledged only after
+//! every shard of its tree has ended its generation, so it contains no later change; every leader
+//! of shard 0 keeps the other shards' snapshot lists current.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,13 +12,18 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use pando_engine::{Kv, read};
+use pando_types::interim::SnapshotAmendment;
 use pando_types::request::FindUndecided;
 use pando_types::{
     Command, Envelope, Errno, ErrorKind, FeatureLevel, FileName, FsError, Generation, InodeId, Reply, ShardId,
-    Snapshots,
 };
 use tokio::time::Instant;
 use tracing::{debug, warn};
+
+mod adoption;
+pub(crate) mod at_home;
+
+pub(crate) use adoption::{adopt_changes, list, list_finished, read_interim_changes, run_home};
 
 use super::removed::is_removed;
 use crate::node::LocalNode;
@@ -44,14 +50,22 @@ pub(crate) async fn create(node: &LocalNode, replica: &Replica, envelope: Envelo
     else {
         return Err(FsError::bug("another change was taken for a new snapshot"));
     };
+    let adopted = adopt_changes(node, replica, &[directory]).await;
     // The lock keeps a retry, or another client, from finding a snapshot that will be rolled back.
     let Ok(_guard) = tokio::time::timeout(SNAPSHOT_TIMEOUT, node.cluster.snapshot_lock.lock()).await else {
         return Err(refused(&timed_out()));
     };
     let named = replica.read(|view| read::named_snapshots(view, &[directory])).await?;
     let exists = named.iter().any(|snapshot| snapshot.name == name);
+    adopted.map_err(|error| if exists { error } else { refused(&error) })?;
     let created = tokio::time::timeout(SNAPSHOT_TIMEOUT, try_create(node, replica, envelope, directory, exists)).await;
     let error = match created.unwrap_or_else(|_| Err(timed_out())) {
+        // Once the home may have the name, only its refusal allows a rollback.
+        Ok(Reply::Snapshot(generation)) => match adoption::send_name(node, replica, directory, generation).await? {
+            true => return Ok(Reply::Snapshot(generation)),
+            false if exists => return Ok(Reply::Refused(Errno::EEXIST)),
+            false => FsError::unavailable("its name was taken meanwhile"),
+        },
         Ok(reply) => return Ok(reply),
         // Do not roll back: the existing snapshot may have been acknowledged.
         Err(error) if exists && error.errno != Errno::ENOENT => return Err(error),
@@ -85,7 +99,7 @@ async fn roll_back(replica: &Replica, directory: InodeId, name: FileName) -> Res
 
 /// Tells the other shards of a deleted snapshot. Until then they refuse to remove its directory.
 pub(crate) async fn announce_deletion(node: &LocalNode, replica: &Replica) {
-    let announce = async { broadcast(node, &read_list(replica).await?, InodeId::ROOT).await };
+    let announce = send_list(node, replica, InodeId::ROOT);
     if !matches!(tokio::time::timeout(DELETION_WAIT, announce).await, Ok(Ok(()))) {
         debug!("a shard will learn later that a snapshot is deleted");
     }
@@ -108,18 +122,17 @@ async fn try_create(
     if !exists {
         // Check that the shards are reachable first, or the others would wait in the next
         // generation.
-        broadcast(node, &read_list(replica).await?, directory).await?;
+        send_list(node, replica, directory).await?;
         refuse_undecided(node).await?;
     }
-    let generation = match end_in_root(node, replica, envelope).await? {
+    let generation = match propose_ending(node, replica, envelope).await? {
         Reply::Snapshot(generation) => generation,
         other => return Ok(other),
     };
-    let snapshots = read_list(replica).await?;
-    if snapshots.lack_generation(generation) {
+    if replica.read(|view| read::snapshots(view, ShardId(0))).await?.lack_generation(generation) {
         return Err(FsError::unavailable("it was deleted meanwhile"));
     }
-    broadcast(node, &snapshots, directory).await?;
+    send_list(node, replica, directory).await?;
     // Every shard now refuses to remove the directory, so an earlier removal is visible.
     if node.cluster.level.present() >= FeatureLevel::REMOVED_TREES && is_removed(node, directory).await? {
         return Err(FsError::user(Errno::ENOENT));
@@ -130,10 +143,8 @@ async fn try_create(
 /// Ends a generation in all shards without a snapshot, and returns it.
 pub(crate) async fn end_generation(node: &LocalNode, replica: &Replica) -> Result<Generation, FsError> {
     let ending = async {
-        match end_in_root(node, replica, own_envelope(Command::EndGeneration)).await? {
-            Reply::Snapshot(generation) => {
-                broadcast(node, &read_list(replica).await?, InodeId::ROOT).await.map(|()| generation)
-            }
+        match propose_ending(node, replica, own_envelope(Command::EndGeneration)).await? {
+            Reply::Snapshot(generation) => send_list(node, replica, InodeId::ROOT).await.map(|()| generation),
             other => Err(FsError::bug(format!("the end of a generation was answered with {other:?}"))),
         }
     };
@@ -141,8 +152,8 @@ pub(crate) async fn end_generation(node: &LocalNode, replica: &Replica) -> Resul
     ended.unwrap_or_else(|_| Err(FsError::unavailable("a change across shards does not finish")))
 }
 
-/// Proposes a command that ends the generation of shard 0, until it is not `Busy`.
-async fn end_in_root(node: &LocalNode, replica: &Replica, envelope: Envelope) -> Result<Reply, FsError> {
+/// Proposes a command that ends the generation of a shard, until it is not `Busy`.
+async fn propose_ending(node: &LocalNode, replica: &Replica, envelope: Envelope) -> Result<Reply, FsError> {
     loop {
         let reply = replica.proposer.propose(envelope.clone()).await?;
         if reply != Reply::Busy {
@@ -154,13 +165,17 @@ async fn end_in_root(node: &LocalNode, replica: &Replica, envelope: Envelope) ->
     }
 }
 
-async fn read_list(replica: &Replica) -> Result<Snapshots, FsError> {
-    replica.read(|view| read::snapshots(view, ShardId(0))).await
+fn amend(amendment: SnapshotAmendment) -> Command {
+    Command::AmendSnapshots(Box::new(amendment))
 }
 
-/// Sends the list to the other shards, also to those that a split or a merge makes meanwhile. Fails
-/// if one is down that the tree of `directory` may need.
-async fn broadcast(node: &LocalNode, snapshots: &Snapshots, directory: InodeId) -> Result<(), FsError> {
+async fn send_list(node: &LocalNode, root: &Replica, directory: InodeId) -> Result<(), FsError> {
+    broadcast(node, &root.read(|view| read::list_command(view)).await?, directory).await
+}
+
+/// Sends a command to all shards but 0, also to those that a split or a merge makes meanwhile.
+/// Fails if one is down that the tree of `directory` may need.
+async fn broadcast(node: &LocalNode, command: &Command, directory: InodeId) -> Result<(), FsError> {
     let mut done = BTreeSet::from([ShardId(0)]);
     loop {
         let map = node.cluster.map()?;
@@ -172,7 +187,7 @@ async fn broadcast(node: &LocalNode, snapshots: &Snapshots, directory: InodeId) 
                 _ => node.require_outside(&map, &skipped, &[directory.slot()]).await,
             };
         }
-        try_join_all(asked.into_keys().map(|shard| send_list(node, shard, snapshots))).await?;
+        try_join_all(asked.into_keys().map(|shard| send(node, shard, command))).await?;
     }
 }
 
@@ -193,12 +208,13 @@ pub(crate) async fn find_undecided(node: &LocalNode, request: FindUndecided) -> 
     Ok(replica.summary().locks.intents().any(|intent| request.coordinators.contains(&intent.shard)))
 }
 
-async fn send_list(node: &LocalNode, shard: ShardId, snapshots: &Snapshots) -> Result<(), FsError> {
+async fn send(node: &LocalNode, shard: ShardId, command: &Command) -> Result<(), FsError> {
     let deadline = Instant::now() + SNAPSHOT_TIMEOUT;
     loop {
-        let failure = match node.propose_part(shard, Command::SetSnapshots(Box::new(snapshots.clone()))).await {
+        let failure = match node.propose_part(shard, command.clone()).await {
             Ok(Reply::Done) => return Ok(()),
             Ok(Reply::Busy) => FsError::unavailable(format!("changes of shard {shard} are in progress")),
+            Ok(Reply::Refused(Errno::EAGAIN)) => return Err(FsError::unavailable("shard 0 has returned meanwhile")),
             Ok(other) => return Err(FsError::bug(format!("a list of snapshots was answered with {other:?}"))),
             Err(_) if node.cluster.map()?.is_retired(shard) => return Ok(()),
             Err(error) if error.is_shard_down() => return Err(FsError::unavailable(error.detail)),
@@ -220,7 +236,7 @@ pub(crate) async fn run(node: Arc<LocalNode>) {
             sent = None;
             continue;
         };
-        let snapshots = match read_list(&replica).await {
+        let snapshots = match replica.read(|view| read::snapshots(view, ShardId(0))).await {
             Ok(snapshots) if snapshots.version > 0 => snapshots,
             Ok(_) => continue,
             Err(error) => {
@@ -231,7 +247,7 @@ pub(crate) async fn run(node: Arc<LocalNode>) {
         // A shard that was down gets the list when it is up again.
         let now = Some((snapshots.version, node.choose_shards(&map).asked));
         if sent != now {
-            match broadcast(&node, &snapshots, InodeId::ROOT).await {
+            match send_list(&node, &replica, InodeId::ROOT).await {
                 Ok(()) => sent = now,
                 Err(error) if error.is_shard_down() => {
                     sent = now.filter(|(_, up)| *up == node.choose_shards(&map).asked)

@@ -229,6 +229,13 @@ impl Leader {
         Ok(closed)
     }
 
+    /// The sessions that keep orphans alive only because their clients do not poll.
+    pub async fn silent_sessions(&self) -> Result<Vec<SessionId>, FsError> {
+        let mut sessions = self.clients.pollers(self.client_sessions().await?, self.is_new_leader());
+        sessions.retain(|session| !self.clients.is_polling(*session, Instant::now()));
+        Ok(sessions)
+    }
+
     fn closed_among(&self, inodes: Vec<InodeId>, clients: &[SessionId], pace: Pace) -> Vec<InodeId> {
         let mut summaries = Summaries::default();
         for session in clients {

@@ -177,6 +177,11 @@ pub(crate) async fn expire(leader: Arc<Leader>, ttl: Duration) {
             reloaded = None;
             continue;
         }
+        // Nor at a leader without a majority, whose node refuses the requests.
+        if !leader.replica.group.leads_majority() {
+            leader.clients.renew_all();
+            continue;
+        }
         if reloaded.is_none_or(|at| at.elapsed() >= RELOAD_INTERVAL) {
             match leader.reload_sessions().await {
                 Ok(()) => reloaded = Some(Instant::now()),

@@ -83,7 +83,8 @@ impl PeerClient {
         let clock = &self.cluster.clock;
         let message = RequestMessage { generation: clock.generation(), ..self.message(request.into()) };
         let answer = exchange(&self.cluster, &*self.transport, address, &message, ASK_TIMEOUT).await?;
-        clock.observe(answer.generation);
+        // After an outage of shard 0 another node can be any number of generations ahead.
+        clock.advance_to(answer.generation);
         Ok(answer)
     }
 

@@ -92,8 +92,14 @@ async fn reclaim(leader: &Leader, mut inodes: Vec<InodeId>, deadline: Instant) -
             let view = leader.replica.kv.view();
             inodes.retain(|inode| !leader.open_files.is_reported_open(*inode) && read::project(&view, *inode).is_ok());
         }
-        if inodes.is_empty() || Instant::now() >= deadline {
-            return Ok(inodes.is_empty() || !is_incomplete);
+        if inodes.is_empty() {
+            return Ok(true);
+        }
+        if Instant::now() >= deadline {
+            if let Some(session) = leader.silent_sessions().await?.first() {
+                tracing::warn!(%session, "deleted files count towards a full quota, because a silent client may have them open");
+            }
+            return Ok(!is_incomplete);
         }
         tokio::time::sleep(PAUSE).await;
     }

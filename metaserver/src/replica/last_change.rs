@@ -1,5 +1,6 @@
 //! The last change of a shard that is worth a restore point. Without one, the backup rests.
 
+use pando_types::interim::SnapshotAmendment;
 use pando_types::{Command, Generation, LogEntry};
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -14,6 +15,9 @@ pub(crate) struct LastChange {
 pub(super) fn is_change(entry: &LogEntry) -> bool {
     use Command::*;
     entry.commands.iter().any(|envelope| {
+        if let AmendSnapshots(amendment) = &envelope.command {
+            return !matches!(**amendment, SnapshotAmendment::SetList { .. });
+        }
         !matches!(
             envelope.command,
             EndGeneration

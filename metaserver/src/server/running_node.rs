@@ -167,6 +167,7 @@ impl RunningNode {
         tasks.spawn(crate::qos::bandwidth::run(node.clone()));
         tasks.spawn(fragments::run(node.clone()));
         tasks.spawn(snapshots::run(node.clone()));
+        tasks.spawn(snapshots::run_home(node.clone()));
         tasks.spawn(schedules::run(node.clone()));
         tasks.spawn(lifecycle::run(node.clone()));
         tasks.spawn(retag::run(node.clone()));

@@ -29,7 +29,12 @@ pub(super) fn is_needed(request: &Request) -> bool {
         Request::Peer(PeerRequest::StartReplica(_) | PeerRequest::StopReplica(_))
         | Request::File(FileRequest::CloseSession(_)) => true,
         Request::File(FileRequest::ApplyChange(ApplyChange { envelope, .. })) => {
-            matches!(envelope.command, Command::CreateSnapshot { .. } | Command::CreateUserSnapshot { .. })
+            matches!(
+                envelope.command,
+                Command::CreateSnapshot { .. }
+                    | Command::CreateUserSnapshot { .. }
+                    | Command::CreateSnapshotAtHome { .. }
+            )
         }
         _ => false,
     }

@@ -16,6 +16,7 @@ use pando_types::{
 
 use super::{answer, any_replica, logged, node_poll, read_shard, session};
 use crate::cross_shard::removed;
+use crate::cross_shard::snapshots::at_home;
 use crate::node::LocalNode;
 use crate::placement::slots;
 use crate::projects::{charge, nesting, room, settings, usage};
@@ -66,7 +67,7 @@ pub(super) async fn dispatch(
         FileRequest::JoinSession(request) => answer(request, |r| session::join(node, caller, r)).await,
         FileRequest::KeepAlive(request) => answer(request, |r| session::keep_alive(node, epoch, r)).await,
         FileRequest::DeclareHoldings(request) => answer(request, |r| session::declare(node, r)).await,
-        FileRequest::CloseSession(request) => answer(request, |r| session::close(node, r)).await,
+        FileRequest::CloseSession(request) => answer(request, |r| session::close(node, epoch, r)).await,
         FileRequest::PollRecalls(request) => answer(request, |r| session::poll_recalls(node, caller, epoch, r)).await,
         FileRequest::PollNode(request) => {
             Box::pin(answer(request, |r| node_poll::answer(node, caller, epoch, r))).await
@@ -81,6 +82,9 @@ pub(super) async fn dispatch(
         }
         FileRequest::SumTotals(request) => Box::pin(answer(request, |r| sum_totals(node, r.shards))).await,
         FileRequest::ListSnapshots(request) => answer(request, |r| list_snapshots(node, r.of)).await,
+        FileRequest::ListSnapshotsAtHome(request) => {
+            Box::pin(answer(request, |r| list_at_home(node, epoch, r.directory))).await
+        }
         FileRequest::ListSchedules(request) => {
             answer(request, |_| read_shard(node, ShardId(0), |view| read::schedules(view))).await
         }
@@ -140,7 +144,10 @@ async fn change(node: &LocalNode, caller: &Caller, epoch: MapEpoch, request: App
             }
             cross_shard::snapshots::create(node, &leader.replica, envelope).await
         }
-        Command::DeleteSnapshot { .. } => {
+        Command::CreateSnapshotAtHome { .. } => Box::pin(at_home::create(node, &leader.replica, envelope)).await,
+        Command::DeleteSnapshotAtHome { .. } => Box::pin(at_home::delete(node, &leader.replica, envelope)).await,
+        Command::DeleteSnapshot { directory, .. } => {
+            cross_shard::snapshots::adopt_changes(node, &leader.replica, &[directory]).await?;
             let reply = Box::pin(charge::run(node, &leader, envelope, may_cross)).await?;
             if reply == Reply::Done {
                 Box::pin(cross_shard::snapshots::announce_deletion(node, &leader.replica)).await;
@@ -217,5 +224,9 @@ async fn list_snapshots(node: &LocalNode, directories: Vec<InodeId>) -> Result<V
     if directories.len() > ANCESTORS_PER_RENAME_MAX {
         return Err(FsError::user(Errno::E2BIG));
     }
-    read_shard(node, ShardId(0), |view| read::named_snapshots(view, &directories)).await
+    cross_shard::snapshots::list(node, &directories).await
+}
+
+async fn list_at_home(node: &LocalNode, epoch: MapEpoch, directory: InodeId) -> Result<Vec<NamedSnapshot>, FsError> {
+    at_home::list(&node.route(epoch, directory)?.replica, directory).await
 }

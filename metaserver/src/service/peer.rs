@@ -72,6 +72,12 @@ pub(super) async fn dispatch(node: &LocalNode, caller: &Caller, request: PeerReq
         PeerRequest::ReadShardSizes(request) => answer(request, |_| ready(Ok(survey::own_sizes(node)))).await,
         PeerRequest::EndEpoch(request) => answer(request, |r| merges::end_epoch(node, r.epoch).boxed()).await,
         PeerRequest::ReadSlotLinks(request) => answer(request, |r| node.slot_links(r).boxed()).await,
+        PeerRequest::ReadInterimChanges(request) => {
+            answer(request, |r| snapshots::read_interim_changes(node, r.shard).boxed()).await
+        }
+        PeerRequest::ListFinishedSnapshots(request) => {
+            answer(request, |r| snapshots::list_finished(node, r.of).boxed()).await
+        }
         PeerRequest::FindUndecided(request) => answer(request, |r| snapshots::find_undecided(node, r).boxed()).await,
         PeerRequest::TracePast(request) => answer(request, |r| history::trace_past(node, r).boxed()).await,
         PeerRequest::SettleMoves(request) => {

@@ -35,8 +35,13 @@ pub(super) async fn declare(node: &LocalNode, request: DeclareHoldings) -> Resul
     node.leader(request.shard)?.declare(request.session, request.declaration).await
 }
 
-pub(super) async fn close(node: &LocalNode, request: CloseSession) -> Result<(), FsError> {
-    node.leader(request.shard)?.close_session(request.session).await.map(drop)
+/// A client with an older map then gets the new one, because a split may have copied its session.
+pub(super) async fn close(node: &LocalNode, epoch: MapEpoch, request: CloseSession) -> Result<(), FsError> {
+    node.leader(request.shard)?.close_session(request.session).await?;
+    if epoch != MapEpoch(0) && epoch < node.cluster.routes_since() {
+        node.check_epoch(epoch)?;
+    }
+    Ok(())
 }
 
 pub(super) async fn poll_recalls(

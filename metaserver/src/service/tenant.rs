@@ -150,8 +150,9 @@ impl Confined<'_> {
                 // With repetitions, the snapshots of others could fill the answer, and be counted.
                 let mut seen = HashSet::new();
                 list.of.retain(|directory| seen.insert(*directory));
-                return Ok(tenant.retain_snapshots(node, self.run(request).await?).await?.into_response());
+                return self.list_snapshots(request).await;
             }
+            FileRequest::ListSnapshotsAtHome(_) => return self.list_snapshots(request).await,
             FileRequest::ListSchedules(_) => {
                 let all: Vec<pando_types::Schedule> = self.run(request).await?;
                 return Ok(tenant.retain(node, all, |schedule| live(schedule.directory)).await?.into_response());
@@ -175,6 +176,10 @@ impl Confined<'_> {
             }
         }
         file::dispatch(node, &self.caller, self.epoch, request).await
+    }
+
+    async fn list_snapshots(&self, request: FileRequest) -> Result<Response, FsError> {
+        Ok(self.tenant.retain_snapshots(self.node, self.run(request).await?).await?.into_response())
     }
 
     /// Runs a request whose answer must still be confined.

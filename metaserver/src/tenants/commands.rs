@@ -10,10 +10,11 @@ use pando_engine::read;
 use pando_types::command::{CloneFiles, PublishedContent};
 use pando_types::delegation::{Delivery, LocalChange};
 use pando_types::request::InodeVersion;
-use pando_types::{Command, Errno, FileName, FsError, Generation, InodeId};
+use pando_types::{Command, Errno, FileName, FsError, Generation, InodeId, NamedSnapshot};
 
 use super::Tenant;
 use super::inodes::unused_id;
+use crate::cross_shard::snapshots;
 use crate::node::LocalNode;
 use crate::replica::Replica;
 
@@ -26,7 +27,11 @@ impl Tenant {
         } else if let Command::Deliver(delivery) = command {
             delegation = read_delegation(home, delivery.directory).await?;
         } else if let Command::DeleteSnapshot { directory, name } = command {
-            self.confine_snapshot_name(node, home, directory, name).await?;
+            let named = snapshots::list(node, &[*directory]).await?;
+            self.confine_snapshot_name(node, named, directory, name).await?;
+        } else if let Command::DeleteSnapshotAtHome { directory, name, .. } = command {
+            let named = snapshots::at_home::list(home, *directory).await?;
+            self.confine_snapshot_name(node, named, directory, name).await?;
         } else if let Command::Stage { session, .. } | Command::ReportStaged { session, .. } = command
             && !self.has_session(*session)
         {
@@ -43,8 +48,11 @@ impl Tenant {
         if others.is_empty() {
             return Ok(());
         }
-        // Shard 0 does not check that the directory of a new snapshot exists.
-        if let Command::CreateSnapshot { .. } | Command::CreateUserSnapshot { .. } = command {
+        // The engine does not check that the directory of a new snapshot exists.
+        if let Command::CreateSnapshot { .. }
+        | Command::CreateUserSnapshot { .. }
+        | Command::CreateSnapshotAtHome { .. } = command
+        {
             return Err(FsError::user(Errno::ENOENT));
         }
         each_inode(command, &mut |inode, snapshot| {
@@ -58,11 +66,10 @@ impl Tenant {
     async fn confine_snapshot_name(
         self,
         node: &LocalNode,
-        home: &Replica,
+        mut named: Vec<NamedSnapshot>,
         directory: &mut InodeId,
         name: &FileName,
     ) -> Result<(), FsError> {
-        let mut named = home.read(|view| read::named_snapshots(view, &[*directory])).await?;
         named.retain(|snapshot| snapshot.name == *name);
         if self.retain_snapshots(node, named).await?.is_empty() {
             *directory = unused_id(*directory, 0);
@@ -86,6 +93,7 @@ fn each_inode(command: &mut Command, visit: &mut impl FnMut(&mut InodeId, Option
         Unlink { parent: inode, .. } | Rmdir { parent: inode, .. } | SetAttr { inode, .. } | SetXattr { inode, .. }
         | RemoveXattr { inode, .. } | Lock { inode, .. } | ReserveInodes { directory: inode, .. }
         | CreateSnapshot { directory: inode, .. } | CreateUserSnapshot { directory: inode, .. }
+        | CreateSnapshotAtHome { directory: inode, .. } | DeleteSnapshotAtHome { directory: inode, .. }
         | DeleteSnapshot { directory: inode, .. } => visit(inode, None),
         SetSchedule(schedule) => visit(&mut schedule.directory, None),
         // The engine compares an expected inode with the dentry, and does not read it.
@@ -123,7 +131,7 @@ fn each_inode(command: &mut Command, visit: &mut impl FnMut(&mut InodeId, Option
         | DropHistory { .. } | SetShardMap(_) | Split { .. } | SetDivergence(_) | Revoke { .. } | PrepareDigest
         | RewindTime(_) | SetProjects(_) | MarkProject { .. } | Retag { .. } | RecallAllowance { .. }
         | GrantAllowance { .. } | NearQuota(_) | Purge { .. } | Repack(_) | SetAccessKey { .. }
-        | SkipSessions { .. } | Declare { .. } | Unlog { .. } | EndGeneration
+        | SkipSessions { .. } | Declare { .. } | Unlog { .. } | EndGeneration | AmendSnapshots(_)
         | Freeze { .. } | Thaw { .. } | SweepSessions { .. } | LinkSlots { .. } | Unfragment { .. } => {
             return Err(FsError::user(Errno::EPERM));
         }

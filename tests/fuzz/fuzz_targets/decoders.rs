@@ -195,6 +195,11 @@ fn value(kind: KeyKind, bytes: &[u8]) {
         KeyKind::Foreign => drop(keys::foreign::decode(bytes)),
         KeyKind::Note => drop(keys::note::decode(bytes)),
         KeyKind::SlotLink => drop(keys::slot_link::parse(bytes)),
+        KeyKind::HomeSnapshot => {
+            let (key, value) = bytes.split_at(bytes.len().min(keys::PREFIX_BYTES + 8));
+            drop(keys::home_snapshot::decode(key, value));
+        }
+        KeyKind::InterimSnapshots => drop(keys::interim_snapshots::decode(bytes)),
         KeyKind::Frozen => drop(keys::frozen::decode(bytes)),
         KeyKind::EndedSession => drop(keys::ended_session::EndedSession::decode(bytes)),
         KeyKind::Logged => drop(keys::logged::decode(bytes)),

@@ -1,9 +1,10 @@
 //! A cluster heals and shrinks without a command, and a shard that is down stops only its users.
 
 use std::fs::{self, File};
-use std::io::Write;
+use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use pando_tests::cluster::Cluster;
@@ -97,9 +98,13 @@ fn work(cluster: &Cluster, mount: &Path) {
     nix::sys::statvfs::statvfs(mount).unwrap();
     on_path(cluster, &["du"], mount, &[]);
     on_path(cluster, &["rm", "-r"], &mount.join("moved"), &[]);
+    write(&mount.join("next"), 7 << 20).unwrap();
+    on_path(cluster, &["snapshot", "create"], mount, &["during"]);
+    fs::remove_file(mount.join("next")).unwrap();
+    assert_eq!(fs::read(mount.join(".snap/during/next")).unwrap().len(), 7 << 20);
+    assert_eq!(fs::create_dir(mount.join(".snap/before")).unwrap_err().kind(), std::io::ErrorKind::AlreadyExists);
+    fs::remove_dir(mount.join(".snap/before")).unwrap();
     assert!(begun.elapsed() < Duration::from_secs(20), "{:?}", begun.elapsed());
-    // A new leader keeps deleted files for the sessions that it has not heard from.
-    wait_for("the room of the removed tree", DEADLINE, || write(&mount.join("next"), 7 << 20).ok());
 }
 
 #[test]
@@ -112,27 +117,39 @@ fn tenants_go_on_while_a_shard_without_their_files_is_down() {
     wait_for("a shard in the pool", DEADLINE, || (cluster.shards() == [[1, 2, 3], [4, 5, 6]]).then_some(()));
     cluster.wait_healthy();
     let [common, apart] = ["common", "apart"].map(|name| cluster.try_mount(None, &["--tenant", name]).unwrap());
-    on_path(&cluster, &["snapshot", "create"], &apart, &["before"]);
+    [&common, &apart].into_iter().for_each(|mount| on_path(&cluster, &["snapshot", "create"], mount, &["before"]));
 
     [4, 5].into_iter().for_each(|node| cluster.kill(node));
     // The leader's lease outlasts its majority for a moment.
     let refused = || Some(cluster.verb(&["tenant", "show", "apart"])).filter(|output| !output.status.success());
     let refusal = text(&wait_for("a refusal", DEADLINE, refused));
     assert!(refusal.contains("shard 1 has no majority"), "{refusal}");
+    let refusal = text(&cluster.verb(&["backup", "create"]));
+    assert!(refusal.contains("shard 1 has no majority"), "{refusal}");
     work(&cluster, &common);
-    on_path(&cluster, &["snapshot", "create"], &common, &["during"]);
+    let mut du =
+        cluster.command(None).arg("du").arg(&apart).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut notices = BufReader::new(du.stderr.take().unwrap()).lines();
+    assert!(notices.any(|line| line.unwrap().contains("because shard 1 has no majority")));
     [4, 5].into_iter().for_each(|node| cluster.start_node(node));
+    assert!(du.wait().unwrap().success());
     cluster.wait_healthy();
 
-    let reader = cluster.try_mount(None, &["--tenant", "apart"]).unwrap();
+    let staging = cluster.objects().with_file_name("staging");
+    let reader = cluster.try_mount(None, &["--tenant", "apart", "--staging", staging.to_str().unwrap()]).unwrap();
     write(&apart.join("older"), 500_000).unwrap();
     [1, 2].into_iter().for_each(|node| cluster.kill(node));
     let killed = Instant::now();
     assert_eq!(fs::read(reader.join("older")).unwrap().len(), 500_000);
-    assert!(killed.elapsed() < Duration::from_secs(15), "the read has waited for a grant of bandwidth");
+    write(&reader.join("older"), 500_000).unwrap();
+    assert!(killed.elapsed() < Duration::from_secs(15), "the mount has waited for bandwidth, or to stage");
     work(&cluster, &apart);
     [1, 2].into_iter().for_each(|node| cluster.start_node(node));
     cluster.wait_healthy();
-    assert!(common.join(".snap/during/run").is_dir());
+    ask(&cluster, "gc");
+    for mount in [common, reader] {
+        assert_eq!(fs::read_dir(mount.join(".snap")).unwrap().count(), 1);
+        assert_eq!(fs::read(mount.join(".snap/during/next")).unwrap(), vec![7; 7 << 20]);
+    }
     cluster.fsck();
 }

@@ -18,10 +18,11 @@ use pando_metaserver::restore::{RestoreError, StoredBackup};
 use pando_segments::{Fault, StoreFaults, StoreOperation};
 use pando_types::backup::RestorePoint;
 use pando_types::backup_settings::StoreAddress;
-use pando_types::{Generation, NodeId, ShardId};
+use pando_types::{Generation, ShardId};
 use tokio::time::sleep;
 
 use crate::client::Client;
+use crate::mounts::cluster::copy_shard;
 use crate::random_faults::work_during;
 use crate::world::{World, token};
 use crate::{faults, snapshots};
@@ -30,7 +31,7 @@ use crate::{faults, snapshots};
 type Files = BTreeMap<Vec<u8>, Vec<u8>>;
 
 pub async fn under_faults(world: Arc<World>, store_faults: &StoreFaults) {
-    world.start_cluster(3, world.random.between(1, 3) as usize).await;
+    world.start_cluster(faults::node_count(&world), world.random.between(1, 3) as usize).await;
     let mut restored = BTreeMap::new();
     let trouble = async {
         let taking = tokio::spawn(take_snapshots(Client::new(&world, 9).await));
@@ -53,7 +54,7 @@ pub async fn under_faults(world: Arc<World>, store_faults: &StoreFaults) {
         () = work => {}
         () = restore_points(&world, &mut restored) => {}
     }
-    compare_with_snapshots(&world, &restored);
+    compare_with_snapshots(&world, &restored).await;
     check_idle(&world, store_faults).await;
 }
 
@@ -128,8 +129,11 @@ fn files_at(view: &impl View, generation: Generation) -> Files {
     files
 }
 
-fn compare_with_snapshots(world: &World, restored: &BTreeMap<Generation, Files>) {
-    let kv = world.kv(NodeId(1));
+async fn compare_with_snapshots(world: &World, restored: &BTreeMap<Generation, Files>) {
+    let kv = MemKv::new();
+    for shard in world.map().await.shards {
+        copy_shard(&*world.kv(world.leader(shard.id).await), shard.id, &kv);
+    }
     let taken = read::snapshots(&kv.view(), ShardId(0)).unwrap().live;
     let mut exact = 0;
     for snapshot in taken.iter().map(|snapshot| snapshot.generation) {

@@ -129,7 +129,7 @@ pub async fn reshape(world: &World) {
 }
 
 /// Crashes a node, and waits for about as long as the cluster takes to replace it.
-async fn crash_until_replaced(world: &World, node: NodeId) {
+pub async fn crash_until_replaced(world: &World, node: NodeId) {
     let changes = vec![PlacementChange::HealAfter(Some(3))];
     for asked in world.nodes() {
         let _ = world.ask(&address(asked), ConfigurePlacement { changes: changes.clone() }).await;

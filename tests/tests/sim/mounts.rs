@@ -7,6 +7,7 @@ mod costs;
 mod elasticity;
 mod garbage;
 mod healing;
+mod interim;
 mod mount;
 mod scale;
 mod tree;
@@ -33,10 +34,14 @@ pub async fn run_scenario(scenario: &str, world: Arc<World>) {
         "overload" => costs::overload(world).await,
         "new_maps" => costs::new_maps(world).await,
         "unfragment" => unfragment::under_faults(world).await,
+        "long_outage" => interim::long_outage(world).await,
+        "interim" => interim::under_faults(world).await,
+        "copied_session" => garbage::copied_session(world).await,
         "leaks" => garbage::leaks(world).await,
         "history" => garbage::history(world).await,
         "healing" => healing::replacement(world).await,
         "healing_waits" => healing::restraint(world).await,
+        "lone_leader" => healing::lone_leader(world).await,
         "sleep" => healing::sleep_and_failover(world).await,
         "elastic-12" => elasticity::run(world, &[3, 6, 12]).await,
         "elastic-100" => elasticity::run(world, &[3, 6, 12, 25, 50, 100]).await,
@@ -45,6 +50,22 @@ pub async fn run_scenario(scenario: &str, world: Arc<World>) {
                 .await
         }
     }
+}
+
+#[test]
+fn sessions_outlast_an_outage_that_their_leader_survives() {
+    run_seeds("mounts/lone_leader", 4);
+}
+
+#[test]
+fn snapshots_go_on_while_shard_0_is_down_and_stay_the_same() {
+    run_seeds("mounts/interim", 5);
+    run_seeds("mounts/long_outage", 2);
+}
+
+#[test]
+fn session_that_closes_just_after_a_split_ends_in_both_shards() {
+    run_seeds("mounts/copied_session", 4);
 }
 
 #[test]

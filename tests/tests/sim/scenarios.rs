@@ -23,7 +23,11 @@ pub struct Scenario {
 
 impl Scenario {
     pub async fn new(world: &Arc<World>, shards: usize, clients: u64) -> Scenario {
-        world.start_cluster(3, shards).await;
+        Scenario::on_nodes(world, 3, shards, clients).await
+    }
+
+    pub async fn on_nodes(world: &Arc<World>, nodes: u64, shards: usize, clients: u64) -> Scenario {
+        world.start_cluster(nodes, shards).await;
         let mut scenario = Scenario { world: world.clone(), ledger: Arc::default(), clients: Vec::new() };
         for number in 0..clients {
             scenario.clients.push(Client::new(world, number).await);

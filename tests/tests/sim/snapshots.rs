@@ -64,7 +64,7 @@ async fn links(client: &mut Client, directory: InodeId, generation: Generation) 
 /// Takes snapshots while a chain of names grows across shards, with network faults and crashes.
 pub async fn snapshots_during_a_chain(world: Arc<World>) {
     let shards = world.random.between(2, 3) as usize;
-    let mut scenario = Scenario::new(&world, shards, MAKERS as u64 + 1).await;
+    let mut scenario = Scenario::on_nodes(&world, faults::node_count(&world), shards, MAKERS as u64 + 1).await;
     let mut directories = Vec::new();
     for shard in 0..shards {
         directories.push(scenario.directory_of(ShardId(shard as u32), &format!("d{shard}")).await.0);
@@ -118,6 +118,9 @@ pub async fn snapshots_during_a_chain(world: Arc<World>) {
     for _ in 0..2 {
         faults::reshape(&world).await;
         faults::crashes(&world, 1).await;
+    }
+    if world.nodes().len() > 3 {
+        faults::crash_until_replaced(&world, *random.pick(&world.nodes())).await;
     }
     let makers = with_timeout("the chain", making).await.unwrap();
     let (mut taker, taken) = with_timeout("snapshots", taking).await.unwrap();

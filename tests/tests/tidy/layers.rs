@@ -222,6 +222,7 @@ pub const LAYERS: &[Layer] = &[
         floors: &[
             "request",
             "command",
+            "interim",
             "access_key caller foreign fragments holdings intent note snapshot",
             "acl name project report",
             "withdrawn",

@@ -23,10 +23,11 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures::FutureExt;
 use futures::stream::{FuturesUnordered, StreamExt, TryStreamExt};
 use pando_segments::{SegmentError, Store, StoreConfig};
 use pando_types::limits::{SEGMENT_BYTES_MAX, STAGED_PLACE_BYTES_MAX, STORE_REQUESTS_MAX};
-use pando_types::{Format, FsError, InodeId, SegmentId, SessionId};
+use pando_types::{Format, FsError, InodeId, SegmentId, SessionId, ShardId};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 
@@ -222,9 +223,18 @@ impl StagingArea {
 
     /// Stages a segment and uploads it in the background. Returns false if it cannot be staged.
     pub(crate) async fn stage(&self, id: SegmentId, object: Vec<Bytes>, files: Vec<InodeId>) -> bool {
+        if self.metadata.staging_outage().now_or_never().is_some() {
+            return false;
+        }
+        let registration = async {
+            tokio::select! {
+                registered = self.register(id.session) => registered,
+                () = self.metadata.staging_outage() => Err(FsError::shard_down(ShardId(0))),
+            }
+        };
         // Both steps run concurrently: the registration only has to come before the commit.
         let written = self.write(id, object, true);
-        let (written, registered) = futures::join!(written, self.register(id.session));
+        let (written, registered) = futures::join!(written, registration);
         if let (true, Err(error)) = (written, &registered) {
             tracing::warn!(%error, "cannot register the staging disk with the servers; uploading directly");
             self.delete(id).await;

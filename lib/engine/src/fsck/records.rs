@@ -1,7 +1,7 @@
 //! Checks the other records: orphans, file locks, history, snapshots, segments and sessions.
 
 use pando_types::limits::{SEGMENT_BYTES_MAX, SESSION_WINDOW_OPS};
-use pando_types::{Format, InodeId, Reply, SessionId, SlotId, codec};
+use pando_types::{Format, InodeId, NamedSnapshot, Reply, SessionId, SlotId, codec};
 
 use super::Check;
 use crate::error::{Corrupt, EngineError};
@@ -14,8 +14,7 @@ use crate::keys::orphan::{self, Orphan};
 use crate::keys::segment::{self, Segment};
 use crate::keys::session::{self, Session};
 use crate::keys::{
-    detached, extent, foreign, history, logged, moving, note, owner, slot_link, snapshot_name, snapshot_owner,
-    snapshots,
+    detached, extent, foreign, history, logged, moving, note, owner, slot_link, snapshot_owner, snapshots,
 };
 use crate::kv::View;
 
@@ -83,8 +82,7 @@ impl<V: View> Check<'_, V> {
         Ok(())
     }
 
-    pub(super) fn snapshot_name(&mut self, rest: &[u8], value: &[u8]) -> Result<(), EngineError> {
-        let named = snapshot_name::decode(rest, value)?;
+    pub(super) fn listed_snapshot(&mut self, named: &NamedSnapshot) -> Result<(), EngineError> {
         let listed = self.view.get(&snapshots::key(self.shard))?.map(|value| snapshots::decode(&value)).transpose()?;
         let known = listed.is_some_and(|snapshots| snapshots.live.contains(&named.snapshot));
         self.expect(known, || {

@@ -56,6 +56,11 @@ fn rewrite(kind: KeyKind, level: FeatureLevel, bytes: &[u8]) -> Result<Vec<u8>, 
         KeyKind::Logged => logged::encode(logged::decode(bytes)?),
         KeyKind::AccessKey => access_key::encode(&access_key::decode(bytes)?),
         KeyKind::SlotLink => slot_link::encode(),
+        KeyKind::HomeSnapshot => {
+            let key = home_snapshot::key(pando_types::Snapshot { generation: Generation(2), directory: InodeId(5) });
+            home_snapshot::encode(&home_snapshot::decode(&key, bytes)?)
+        }
+        KeyKind::InterimSnapshots => interim_snapshots::encode(&interim_snapshots::decode(bytes)?),
         KeyKind::Frozen => frozen::encode(frozen::decode(bytes)?),
         KeyKind::EndedSession => ended_session::EndedSession::decode(bytes)?.encode(),
         KeyKind::Level => level::encode(level::decode(bytes)?),

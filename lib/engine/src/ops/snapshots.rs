@@ -1,13 +1,16 @@
 //! Snapshots: shard 0 creates, deletes and schedules them, and other shards receive the list. Each
 //! shard drops the history that no snapshot needs.
 
+use pando_types::interim::{AdoptedGenerations, generation_of_root};
 use pando_types::limits::{
     SCHEDULE_NAME_BYTES_MAX, SCHEDULES_MAX, SNAPSHOTS_MAX, SNAPSHOTS_PER_USER_MAX, SNAPSHOTS_RESERVED,
     USER_SNAPSHOTS_MAX,
 };
-use pando_types::{Errno, FileName, Generation, InodeId, Reply, Schedule, ShardId, SlotId, Snapshot, Snapshots};
+use pando_types::{
+    Errno, FeatureLevel, FileName, Generation, InodeId, Reply, Schedule, ShardId, SlotId, Snapshot, Snapshots,
+};
 
-use super::{OpError, segments};
+use super::{OpError, interim, segments};
 use crate::keys::{PREFIX_BYTES, after, extent, history, inode, owner, schedule, snapshot_name, snapshot_owner};
 use crate::kv::View;
 use crate::txn::Txn;
@@ -27,8 +30,11 @@ pub(super) fn create<V: View>(
     if txn.get(&key)?.is_some() {
         return Err(Errno::EEXIST.into());
     }
-    let (generation, known) = (txn.generation(), txn.snapshots().clone());
-    if known.live.len() >= SNAPSHOTS_MAX || generation == Generation::LAST || known.version == u64::MAX {
+    let (mut generation, known) = (txn.generation(), txn.snapshots().clone());
+    if txn.level() >= FeatureLevel::INTERIM_SNAPSHOTS {
+        generation = generation_of_root(generation);
+    }
+    if known.live.len() >= SNAPSHOTS_MAX || generation >= Generation::LAST || known.version == u64::MAX {
         return Err(Errno::ENOSPC.into());
     }
     if let Some(uid) = user {
@@ -69,7 +75,7 @@ pub(super) fn end_generation<V: View>(txn: &mut Txn<'_, V>) -> Result<Reply, OpE
 }
 
 /// Whether a user may make another snapshot. `owners` has a uid for each snapshot of a user.
-fn has_share(uid: u32, owners: &[u32], total: usize) -> bool {
+pub(super) fn has_share(uid: u32, owners: &[u32], total: usize) -> bool {
     owners.iter().filter(|owner| **owner == uid).count() < SNAPSHOTS_PER_USER_MAX
         && owners.len() < USER_SNAPSHOTS_MAX
         && total < SNAPSHOTS_MAX - SNAPSHOTS_RESERVED
@@ -124,7 +130,11 @@ pub(super) fn schedule<V: View>(txn: &mut Txn<'_, V>, new: &Schedule) -> Result<
 
 /// Stores a newer list. Busy while a cross-shard change is prepared here. EINVAL in shard 0 if it
 /// has named snapshots, because it is the source of the list.
-pub(super) fn set<V: View>(txn: &mut Txn<'_, V>, snapshots: &Snapshots) -> Result<Reply, OpError> {
+pub(super) fn set<V: View>(
+    txn: &mut Txn<'_, V>,
+    snapshots: &Snapshots,
+    adopted: &AdoptedGenerations,
+) -> Result<Reply, OpError> {
     if snapshots.version <= txn.snapshots().version {
         return Ok(Reply::Done);
     }
@@ -134,8 +144,7 @@ pub(super) fn set<V: View>(txn: &mut Txn<'_, V>, snapshots: &Snapshots) -> Resul
     if !txn.advance_generation(snapshots.upto.next()) {
         return Err(OpError::Busy);
     }
-    txn.set_snapshots(snapshots.clone());
-    Ok(Reply::Done)
+    interim::receive_list(txn, snapshots, adopted)
 }
 
 /// EINVAL for a key that is not in the form of the history index. Ignores missing records.

@@ -5,7 +5,9 @@
 //! It gets the table of projects, and the accounts that are anchored in its slots.
 //! Invariant: a slot has one owner.
 
-use crate::keys::{account, after, detached, ended_session, level, op_result, projects, session, snapshots};
+use crate::keys::{
+    account, after, detached, ended_session, interim_snapshots, level, op_result, projects, session, snapshots,
+};
 use pando_types::{Errno, FeatureLevel, Reply, ShardId, SlotId};
 
 use super::OpError;
@@ -48,6 +50,9 @@ pub(super) fn split<V: View>(
     }
     txn.put(slots::key(new), moved.encode());
     txn.put(snapshots::key(new), snapshots::encode(txn.snapshots()));
+    if let Some(interim) = txn.get(&interim_snapshots::key(txn.shard()))? {
+        txn.put(interim_snapshots::key(new), interim);
+    }
     if txn.projects().version > 0 {
         txn.put(projects::key(new), projects::encode(txn.projects()));
     }

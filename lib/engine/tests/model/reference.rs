@@ -263,6 +263,9 @@ impl Model {
             | Command::Thaw { .. }
             | Command::SweepSessions { .. }
             | Command::LinkSlots { .. }
+            | Command::CreateSnapshotAtHome { .. }
+            | Command::DeleteSnapshotAtHome { .. }
+            | Command::AmendSnapshots(_)
             | Command::Unfragment { .. }
             | Command::Unlog { .. }
             | Command::Publish(_)

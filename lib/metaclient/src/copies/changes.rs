@@ -77,7 +77,7 @@ impl<'a> OwnChange<'a> {
     pub(crate) fn begin(table: &'a Mutex<CopyTable>, command: &Command) -> OwnChange<'a> {
         let mut change = OwnChange { table, inodes: Vec::new() };
         change.add(changed_by(command));
-        if let Command::DeleteSnapshot { .. } = command {
+        if let Command::DeleteSnapshot { .. } | Command::DeleteSnapshotAtHome { .. } = command {
             table.lock().snapshots.clear();
         }
         change

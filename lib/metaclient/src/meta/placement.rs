@@ -36,9 +36,15 @@ impl Meta {
         self.calls.ask(ROOT_SLOT, ReserveShards { root, pool }).await
     }
 
-    /// Whether a call has lately had to wait for a shard without a majority.
+    /// A sentence if a call has lately had to wait for a shard without a majority.
     #[doc(hidden)]
-    pub fn has_met_outage(&self) -> bool {
-        self.connection().router.outages.has_delayed_call()
+    pub fn met_outage(&self) -> Option<String> {
+        self.connection().router.outages.cause_of_delay()
+    }
+
+    /// Returns once shard 0 is reported as down, for callers that can do without it.
+    #[doc(hidden)]
+    pub async fn wait_until_root_is_down(&self) {
+        self.connection().router.outages.wait_until_down(ShardId(0)).await;
     }
 }

@@ -9,19 +9,17 @@ use std::time::Instant;
 
 use futures::future::BoxFuture;
 use pando_types::acl::{ACCESS_XATTR, Acl};
-use pando_types::command::Command;
 use pando_types::limits::CACHED_SNAPSHOT_ANCESTORS_MAX;
 use pando_types::request::{
-    DirectoryEntry, DirectoryPage, GetAttr, InodeQuery, InodeRead, InodeRef, ListSnapshots, Located, Partial, Query,
-    ReadParent, Response,
+    DirectoryEntry, DirectoryPage, GetAttr, InodeQuery, InodeRead, InodeRef, Located, Partial, Query, ReadParent,
+    Response,
 };
 use pando_types::{
-    Attr, Errno, ErrorKind, FileKind, FileName, FsError, Generation, InodeId, NamedSnapshot, Reply, Snapshot,
-    Timestamp, XattrName,
+    Attr, Errno, ErrorKind, FileKind, FileName, FsError, Generation, InodeId, NamedSnapshot, Snapshot, Timestamp,
+    XattrName,
 };
 
 use super::Meta;
-use crate::connection::ROOT_SLOT;
 use crate::snapshot_access::SnapshotAncestor;
 use crate::snapshot_inodes::{SNAP_NAME, SnapshotInode, is_snapshot_inode, pack, snapshot_index, translate_answer};
 
@@ -188,11 +186,6 @@ impl Meta {
         }
     }
 
-    /// The snapshots of these directories, ordered by directory and name. An empty list means all.
-    pub async fn snapshots_of_directories(&self, directories: Vec<InodeId>) -> Result<Vec<NamedSnapshot>, FsError> {
-        self.calls.ask(ROOT_SLOT, ListSnapshots { of: directories }).await
-    }
-
     /// The `wanted` snapshots that contain a directory, in name order: its own, and those of its
     /// ancestors that contained it at the time.
     async fn visible_snapshots(
@@ -267,27 +260,6 @@ impl Meta {
             };
         }
         Ok(true)
-    }
-
-    /// Deletes a snapshot. ENOENT.
-    #[doc(hidden)]
-    pub async fn delete_snapshot(&self, directory: InodeId, name: FileName) -> Result<(), FsError> {
-        let deleted = self.calls.change::<Reply>(ROOT_SLOT, Command::DeleteSnapshot { directory, name }).await;
-        // The directory's shard may not know of it yet.
-        self.connection().snapshots.forget_names();
-        deleted.map(drop)
-    }
-
-    /// Creates a snapshot that counts against the limit of `uid`. The user of this process counts
-    /// as root: it holds the credentials, and may be the cluster's only administrator.
-    #[doc(hidden)]
-    pub async fn create_snapshot(&self, directory: InodeId, name: FileName, uid: u32) -> Result<(), FsError> {
-        let command = if uid == 0 || uid == nix::unistd::geteuid().as_raw() {
-            Command::CreateSnapshot { directory, name }
-        } else {
-            Command::CreateUserSnapshot { directory, name, uid }
-        };
-        self.calls.change::<Reply>(ROOT_SLOT, command).await.map(|_| ())
     }
 
     /// The ancestors of a directory in a snapshot, nearest first, up to and including `top`.

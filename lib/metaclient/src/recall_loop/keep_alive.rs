@@ -25,8 +25,11 @@ fn interval() -> Duration {
 pub(crate) fn start(connection: &Arc<ClusterConnection>, session: Arc<ClientSession>) {
     let connection = Arc::downgrade(connection);
     tokio::spawn(async move {
+        let mut last_round = Instant::now();
         loop {
-            tokio::time::sleep(interval()).await;
+            // A shard that is down takes the whole interval, which must not delay the others.
+            tokio::time::sleep(interval().saturating_sub(last_round.elapsed())).await;
+            last_round = Instant::now();
             let Some(connection) = connection.upgrade().filter(|_| !session.has_ended()) else { return };
             declare::find_idle_slots(&connection);
             let is_due = |shard| match session.has_joined(shard) {
@@ -67,7 +70,7 @@ async fn renew(connection: &Arc<ClusterConnection>, session: &Arc<ClientSession>
             }
         }
         Err(CallFailure::Stale { .. }) if session.has_joined(shard) => super::end_session(session, shard),
-        Err(CallFailure::Stale { .. }) => {}
+        Err(CallFailure::Stale { .. }) => session.note_no_copy(shard),
         Err(CallFailure::Error(error) | CallFailure::HeldBack { error, .. }) => {
             tracing::debug!(%error, %shard, "keep-alive failed");
             session.ask_again(shard);

@@ -18,6 +18,7 @@ impl Command {
             CloneFiles(files) => (Some(files.parent), None),
             LinkOrphan { parent, .. } => (Some(*parent), None),
             Link { parent: directory, .. } | Adopt { directory } | ReserveInodes { directory, .. }
+            | CreateSnapshotAtHome { directory, .. }
             | CreateSnapshot { directory, .. } | CreateUserSnapshot { directory, .. } => (Some(*directory), None),
             // The changes inside these are checked one by one.
             Deliver(_) | Decide(_) | NearQuota(_) => (None, None),
@@ -30,7 +31,7 @@ impl Command {
             | DropHistory { .. } | SetShardMap(_) | Split { .. } | SetDivergence(_) | Revoke { .. } | PrepareDigest
             | RewindTime(_) | SetProjects(_) | MarkProject { .. } | Retag { .. } | RecallAllowance { .. }
             | GrantAllowance { .. } | Purge { .. } | Repack(_) | SetAccessKey { .. } | CommitLogged(..)
-            | Unlog { .. } | Declare { .. } | EndGeneration
+            | Unlog { .. } | Declare { .. } | EndGeneration | DeleteSnapshotAtHome { .. } | AmendSnapshots(_)
             | Freeze { .. } | Thaw { .. } | SweepSessions { .. } | LinkSlots { .. }
             | Unfragment { .. } => (None, None),
         };

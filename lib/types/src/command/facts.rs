@@ -16,10 +16,11 @@ use crate::error::Errno;
 use crate::file_lock::LockChange;
 use crate::ids::{InodeId, SessionId, SlotId};
 use crate::intent::Want;
+use crate::interim::SnapshotAmendment;
 use crate::level::FeatureLevel;
 use crate::limits::{
     FILE_BYTES_MAX, FILES_PER_CLONE_MAX, INODES_PER_RELEASE_MAX, INODES_PER_RESERVE_MAX, LOCKS_PER_FILE_MAX,
-    NOTE_BYTES_MAX, NOTES_PER_COMMAND_MAX, STAGED_PLACE_BYTES_MAX, XATTR_VALUE_BYTES_MAX,
+    NAME_BYTES_MAX, NOTE_BYTES_MAX, NOTES_PER_COMMAND_MAX, STAGED_PLACE_BYTES_MAX, XATTR_VALUE_BYTES_MAX,
 };
 use crate::name::FileName;
 use crate::note::Note;
@@ -146,9 +147,9 @@ impl Command {
             ReleaseOrphans { inodes } => release_orphans(inodes),
             Stage { place, .. } => staging(place.as_deref().unwrap_or_default()).root_only(),
             ReportStaged { place, .. } => staging(place).since(2),
-            CreateSnapshot { .. } => change(Client, Nothing).growing(),
-            CreateUserSnapshot { .. } => change(Client, Nothing).growing().since(2),
-            DeleteSnapshot { .. } => change(Client, Nothing),
+            CreateSnapshot { .. } | CreateUserSnapshot { .. } | CreateSnapshotAtHome { .. } => snapshot(self).growing(),
+            DeleteSnapshot { .. } | DeleteSnapshotAtHome { .. } => snapshot(self),
+            AmendSnapshots(amendment) => amend_snapshots(amendment).since(3),
             SetSchedule(_) => change(Client, Nothing).root_only(),
             Prepare { wants, .. } => change(AnyLeader, Touches::Wanted(wants)).plus_bytes(size::wants(wants)),
             Decide(decision) => decide(decision),
@@ -213,10 +214,36 @@ impl Command {
             | GrantAllowance { .. } | NearQuota(_) | Adopt { .. } | Purge { .. } | Repack(_) | SetAccessKey { .. }
             | Annotate { .. } | SkipSessions { .. } | CommitLogged(..) | Unlog { .. } | Declare { .. }
             | EndGeneration | Freeze { .. } | Thaw { .. } | SweepSessions { .. } | LinkSlots { .. }
-            | Unfragment { .. } => {}
+            | Unfragment { .. } | CreateSnapshotAtHome { .. } | DeleteSnapshotAtHome { .. } | AmendSnapshots(_) => {}
             // Its sender has sorted the names into fragments.
             Publish(_) => {}
         }
+    }
+}
+
+/// The creation or deletion of a snapshot.
+fn snapshot(command: &Command) -> CommandFacts<'_> {
+    let row = change(SentBy::Client, Touches::Nothing);
+    match command {
+        Command::CreateUserSnapshot { .. } => row.since(2),
+        Command::CreateSnapshotAtHome { directory, .. } | Command::DeleteSnapshotAtHome { directory, .. } => {
+            row.at(*directory).since(3)
+        }
+        _ => row,
+    }
+}
+
+fn amend_snapshots(amendment: &SnapshotAmendment) -> CommandFacts<'_> {
+    let row = change(SentBy::AnyLeader, Touches::Nothing);
+    let with_names = |count: usize| row.plus_numbers(6 * count).plus_bytes(NAME_BYTES_MAX * count);
+    match amendment {
+        SnapshotAmendment::Begin { .. }
+        | SnapshotAmendment::Add(_)
+        | SnapshotAmendment::Remove(_)
+        | SnapshotAmendment::Abandon(_) => row,
+        SnapshotAmendment::CopyNames(named) => with_names(named.len()),
+        SnapshotAmendment::Adopt(changes) => with_names(changes.len()),
+        SnapshotAmendment::SetList { list, adopted } => row.plus_numbers(2 * (list.live.len() + adopted.len())),
     }
 }
 

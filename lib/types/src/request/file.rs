@@ -47,7 +47,14 @@ request_group! {
         PollNode => NodeRecalls,
         SumTotals => Totals,
         DeclareHoldings => (),
+        ListSnapshotsAtHome => Vec<NamedSnapshot>,
     }
+}
+
+/// Lists a directory's own snapshots at its shard, in name order.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListSnapshotsAtHome {
+    pub directory: InodeId,
 }
 
 /// Applies a command exactly once.

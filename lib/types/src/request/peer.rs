@@ -78,7 +78,21 @@ request_group! {
         SettleMoves => bool,
         CheckClients => (),
         ReadShardSizes => BTreeMap<ShardId, u64>,
+        ReadInterimChanges => Vec<crate::interim::InterimChange>,
+        ListFinishedSnapshots => Vec<crate::snapshot::NamedSnapshot>,
     }
+}
+
+/// As [`super::ListSnapshots`], without a snapshot that is being made and may be rolled back.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListFinishedSnapshots {
+    pub of: Vec<InodeId>,
+}
+
+/// Asks a shard for the oldest of its changes of snapshots that shard 0 must adopt.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadInterimChanges {
+    pub shard: ShardId,
 }
 
 /// Carries an encoded message between two replicas of a shard.

@@ -139,6 +139,7 @@ responses! {
     SlotLinks(crate::reach::SlotLinks),
     PastPlaces(Vec<super::PastPlace>),
     ShardSizes(BTreeMap<crate::ids::ShardId, u64>),
+    InterimChanges(Vec<crate::interim::InterimChange>),
 }
 
 impl Answer for () {

@@ -32,6 +32,7 @@ const FORMATS: &[(Format, Trace)] = &[
     (Format::Decided, layout::<Decided>),
     (Format::Moving, layout::<Cut>),
     (Format::Snapshots, layout::<Snapshots>),
+    (Format::InterimSnapshots, layout::<pando_types::interim::InterimSnapshots>),
     (Format::Projects, layout::<Projects>),
     (Format::Divergence, layout::<Comparison>),
     (Format::StoredReply, layout::<Reply>),

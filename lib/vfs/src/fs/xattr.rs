@@ -4,7 +4,7 @@
 
 use pando_client::permission;
 use pando_types::command::XattrMode;
-use pando_types::pando_attributes::{PandoAttribute, REMOVE_TREE, SYNCED, TIME, VALUE_BYTES_MAX, WARM};
+use pando_types::pando_attributes::{OUTAGE, PandoAttribute, REMOVE_TREE, SYNCED, TIME, VALUE_BYTES_MAX, WARM};
 use pando_types::project::ProjectAttribute;
 use pando_types::{Errno, FsError, InodeId, XattrName};
 
@@ -27,6 +27,9 @@ const ACL_NAMES: [&[u8]; 2] = [b"system.posix_acl_access", b"system.posix_acl_de
 impl KernelRequest {
     /// `size` is the size of the caller's buffer, or 0 to ask for the size of the value.
     pub async fn getxattr(&self, inode: InodeId, name: &[u8], size: u32) -> Result<XattrReply, FsError> {
+        if name == OUTAGE.as_bytes() {
+            return reply_for_buffer(self.client.met_outage().unwrap_or_default().into_bytes(), size);
+        }
         self.require(Need::GetXattr(inode, name)).await?;
         self.getxattr_or_last(inode, name, size).await
     }

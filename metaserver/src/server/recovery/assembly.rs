@@ -11,7 +11,7 @@ use pando_engine::{Batch, Engine, Kv, fsck, merge, read};
 use pando_types::backup_settings::BackupSettings;
 use pando_types::request::Links;
 use pando_types::shard_map::{Node, Shard, ShardMap, SlotRange};
-use pando_types::{Command, FeatureLevel, LogEntry, MapEpoch, NodeId, Projects, Reply, ShardId, Snapshots, Timestamp};
+use pando_types::{Command, FeatureLevel, LogEntry, MapEpoch, NodeId, Projects, Reply, ShardId, Timestamp};
 
 use super::RecoveryError;
 use crate::incarnation::skip_sessions;
@@ -93,9 +93,11 @@ impl<K: Kv> Assembly<K> {
     /// Ends all sessions and the generation, so that the segments which die from now on are held.
     pub fn end_sessions_and_generation(&mut self) -> Result<(), RecoveryError> {
         self.apply(ROOT_SHARD, Command::EndGeneration)?;
-        let snapshots = Snapshots::clone(self.engines[&ROOT_SHARD].snapshots());
+        let set_list = read::list_command(&self.kv.view())?;
         for shard in self.shards() {
-            self.apply(shard, Command::SetSnapshots(Box::new(snapshots.clone())))?;
+            if shard != ROOT_SHARD {
+                self.apply(shard, set_list.clone())?;
+            }
             let sessions = read::sessions(&self.kv.view(), shard)?;
             for session in sessions {
                 self.apply(shard, Command::CloseSession { session })?;

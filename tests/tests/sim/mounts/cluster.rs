@@ -69,7 +69,7 @@ impl SimCluster {
         let state = state_of(&map);
         map.nodes.iter().for_each(|node| world.add(node.id));
         for shard in &map.shards {
-            shard.replicas.iter().for_each(|node| copy_shard(&state, shard.id, &*world.kv(*node)));
+            shard.replicas.iter().for_each(|node| copy_shard(&*state, shard.id, &*world.kv(*node)));
         }
         join_all(map.nodes.iter().map(|node| world.start(node.id, Some(map.clone())))).await;
         let mut processors = Vec::new();
@@ -174,7 +174,7 @@ fn state_of(map: &ShardMap) -> Arc<MemKv> {
     kv
 }
 
-fn copy_shard(from: &MemKv, shard: ShardId, to: &impl Kv) {
+pub fn copy_shard(from: &impl Kv, shard: ShardId, to: &impl Kv) {
     let view = from.view();
     let mut batch = Batch::default();
     for (start, end) in keys::of_owner(&read::slots(&view, shard).unwrap(), shard) {

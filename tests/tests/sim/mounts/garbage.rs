@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
-use pando_types::InodeId;
+use pando_engine::{Kv, read};
+use pando_types::{InodeId, ShardId};
 use tokio::time::sleep;
 
 use super::cluster::SimCluster;
@@ -24,6 +25,20 @@ pub async fn leaks(world: Arc<World>) {
     stored[0].0.set_silent(true);
     sleep(Duration::from_secs(70 * 60)).await;
     assert_eq!(world.store.list().map(|listed| listed.unwrap().0).collect::<Vec<_>>().await, [stored[1].1]);
+}
+
+/// A new leader would keep all deleted files for such a session, and charge them to their quotas.
+pub async fn copied_session(world: Arc<World>) {
+    let client = SimCluster::start(world.clone(), 3, 1).await.library().await;
+    client.create("f").await.unwrap();
+    client.set_silent(true);
+    world.split(ShardId(0)).await;
+    let kv = world.kv(world.leader(ShardId(1)).await);
+    assert_eq!(read::sessions(&kv.view(), ShardId(1)).unwrap().len(), 1);
+    client.set_silent(false);
+    client.meta.close().await;
+    sleep(Duration::from_secs(1)).await;
+    assert_eq!(read::sessions(&kv.view(), ShardId(1)).unwrap(), []);
 }
 
 pub async fn history(world: Arc<World>) {

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pando_types::NodeId;
 use pando_types::placement::PlacementChange;
+use pando_types::{NodeId, ShardId};
 use tokio::time::{Instant, sleep};
 
 use super::cluster::SimCluster;
-use crate::final_checks;
 use crate::world::World;
+use crate::{faults, final_checks};
 
 async fn holders(world: &World) -> BTreeSet<NodeId> {
     world.map().await.shards.into_iter().flat_map(|shard| shard.replicas).collect()
@@ -67,4 +67,18 @@ pub async fn sleep_and_failover(world: Arc<World>) {
         world.leader(shard.id).await;
     }
     assert!(crashed.elapsed() < Duration::from_secs(3), "{:?}", crashed.elapsed());
+}
+
+/// The end of a session would cost the bytes that its open files have uploaded.
+pub async fn lone_leader(world: Arc<World>) {
+    let cluster = SimCluster::start(world.clone(), 6, 6).await;
+    let mounts = cluster.mounts(8).await;
+    let sessions = || Vec::from_iter(mounts.iter().map(|mount| mount.meta.session().unwrap()));
+    let before = sessions();
+    let leader = world.leader(ShardId(0)).await;
+    world.map().await.shards[0].replicas.iter().filter(|node| **node != leader).for_each(|node| world.crash(*node));
+    sleep(Duration::from_secs(world.random.between(35, 55))).await;
+    faults::repair_all(&world).await;
+    sleep(Duration::from_secs(20)).await;
+    assert_eq!(sessions(), before);
 }

@@ -1,0 +1,147 @@
+//! Keeps shard 0 and the homes of snapshots in agreement: names go out, interim changes come back.
+//!
+//! Invariant: before shard 0 answers about a directory, it adopts the changes of its home. So a
+//! client finds its own snapshot when shard 0 has just returned.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::try_join_all;
+use pando_engine::{Kv, read};
+use pando_types::interim::{InterimChange, SnapshotAmendment};
+use pando_types::request::{ListFinishedSnapshots, ReadInterimChanges};
+use pando_types::{Errno, FeatureLevel, FsError, Generation, InodeId, NamedSnapshot, Reply, ShardId, Snapshots};
+use tokio::time::{sleep, timeout};
+use tracing::debug;
+
+use super::{INTERVAL, SNAPSHOT_TIMEOUT, amend, announce_deletion, at_home, propose_ending};
+use crate::node::LocalNode;
+use crate::replica::Replica;
+use crate::replica::propose::own_envelope;
+
+/// The most changes or names in one command.
+const BATCH_MAX: usize = 256;
+/// How long a new snapshot waits for its home. Then the client asks again.
+const NAME_WAIT: Duration = Duration::from_secs(1);
+
+fn is_enabled(node: &LocalNode) -> bool {
+    node.cluster.level.present() >= FeatureLevel::INTERIM_SNAPSHOTS
+}
+
+/// Answers a `ListSnapshots`.
+pub(crate) async fn list(node: &LocalNode, directories: &[InodeId]) -> Result<Vec<NamedSnapshot>, FsError> {
+    let root = node.leading_replica(ShardId(0))?;
+    adopt_changes(node, &root, directories).await?;
+    root.read(|view| read::named_snapshots(view, directories)).await
+}
+
+/// Answers a [`ListFinishedSnapshots`].
+pub(crate) async fn list_finished(node: &LocalNode, directories: Vec<InodeId>) -> Result<Vec<NamedSnapshot>, FsError> {
+    let root = node.leading_replica(ShardId(0))?;
+    adopt_changes(node, &root, &directories).await?;
+    let _guard = node.cluster.snapshot_lock.lock().await;
+    root.read(|view| read::named_snapshots(view, &directories)).await
+}
+
+/// Adopts what the homes of these directories have changed.
+pub(crate) async fn adopt_changes(node: &LocalNode, root: &Replica, directories: &[InodeId]) -> Result<(), FsError> {
+    let mut homes =
+        BTreeSet::from_iter(directories.iter().filter_map(|directory| node.shard_of(directory.slot()).ok()));
+    homes.retain(|home| *home != ShardId(0) && is_enabled(node));
+    let adopted = timeout(SNAPSHOT_TIMEOUT, try_join_all(homes.into_iter().map(|home| adopt_from(node, root, home))));
+    let adopted = Box::pin(adopted).await.unwrap_or_else(|_| Err(FsError::unavailable("the operation timed out")));
+    // The caller must not follow a redirect that is about the home.
+    adopted.map(drop).map_err(|error| if error.is_shard_down() { error } else { FsError::unavailable(error.detail) })
+}
+
+async fn adopt_from(node: &LocalNode, root: &Replica, shard: ShardId) -> Result<(), FsError> {
+    loop {
+        let changes = match node.leader(shard) {
+            Ok(_) => read_interim_changes(node, shard).await?,
+            Err(_) => node.ask_shard(shard, ReadInterimChanges { shard }).await?,
+        };
+        if changes.is_empty() {
+            return Ok(());
+        }
+        let is_last = changes.len() < BATCH_MAX;
+        // A creation that fails deletes its snapshot by the name, which a change may take over.
+        let guard = node.cluster.snapshot_lock.lock().await;
+        propose_ending(node, root, own_envelope(amend(SnapshotAmendment::Adopt(changes)))).await?;
+        drop(guard);
+        announce_deletion(node, root).await;
+        if is_last {
+            return Ok(());
+        }
+    }
+}
+
+/// Answers a [`ReadInterimChanges`].
+pub(crate) async fn read_interim_changes(node: &LocalNode, shard: ShardId) -> Result<Vec<InterimChange>, FsError> {
+    node.leading_replica(shard)?.read(|view| read::interim_changes(view, shard, BATCH_MAX)).await
+}
+
+/// Gives a home the name of a whole snapshot. Returns false if it has given that name itself.
+pub(super) async fn send_name(
+    node: &LocalNode,
+    root: &Replica,
+    directory: InodeId,
+    generation: Generation,
+) -> Result<bool, FsError> {
+    let home = node.shard_of(directory.slot())?;
+    if home == ShardId(0) || !is_enabled(node) {
+        return Ok(true);
+    }
+    let mut named = root.read(|view| read::named_snapshots(view, &[directory])).await?;
+    named.retain(|named| named.snapshot.generation == generation);
+    match timeout(NAME_WAIT, node.propose_part(home, amend(SnapshotAmendment::CopyNames(named)))).await {
+        Ok(Ok(Reply::Done)) => Ok(true),
+        Ok(Ok(Reply::Refused(Errno::EEXIST))) => Ok(false),
+        _ => Err(FsError::unavailable(format!("shard {home} does not have the name of the snapshot yet"))),
+    }
+}
+
+/// Catches up after an outage, an upgrade or a split of shard 0. Runs until it is dropped.
+pub(crate) async fn run_home(node: Arc<LocalNode>) {
+    // For each shard, the list at which there was nothing to do.
+    let mut agreed: BTreeMap<ShardId, Arc<Snapshots>> = BTreeMap::new();
+    loop {
+        sleep(INTERVAL).await;
+        let before = std::mem::take(&mut agreed);
+        for leader in node.leaders().into_iter().filter(|_| is_enabled(&node)) {
+            let home = &leader.replica;
+            let list = home.summary().snapshots.clone();
+            if home.shard == ShardId(0) || before.get(&home.shard).is_some_and(|known| Arc::ptr_eq(known, &list)) {
+                agreed.insert(home.shard, list);
+            } else if leader.is_active() {
+                match catch_up(&node, home).await {
+                    Ok(true) => _ = agreed.insert(home.shard, list),
+                    Ok(false) => {}
+                    Err(error) => {
+                        debug!(shard = %home.shard, %error, "the snapshots still differ from those of shard 0")
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Returns whether there was nothing to do.
+async fn catch_up(node: &LocalNode, home: &Replica) -> Result<bool, FsError> {
+    let failed = |error| home.read_error(error);
+    let mut unnamed = read::unnamed_snapshots(&home.kv.view(), home.shard).map_err(failed)?;
+    let changes = read::interim_changes(&home.kv.view(), home.shard, 1).map_err(failed)?;
+    if unnamed.is_empty() && changes.is_empty() {
+        return Ok(true);
+    }
+    at_home::remove_abandoned(node, home).await?;
+    unnamed.truncate(BATCH_MAX);
+    let concerned = changes.iter().map(InterimChange::snapshot).chain(unnamed.iter().copied());
+    let directories = BTreeSet::from_iter(concerned.map(|snapshot| snapshot.directory));
+    let mut named = node.ask_shard(ShardId(0), ListFinishedSnapshots { of: Vec::from_iter(directories) }).await?;
+    named.retain(|named| unnamed.binary_search(&named.snapshot).is_ok());
+    if !named.is_empty() {
+        home.proposer.propose_own(amend(SnapshotAmendment::CopyNames(named))).await?;
+    }
+    Ok(false)
+}
