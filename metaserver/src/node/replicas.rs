@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use pando_engine::keys::slots::Slots;
@@ -39,12 +40,18 @@ pub(crate) struct RunningReplicas {
     by_shard: RwLock<BTreeMap<ShardId, RunningReplica>>,
     /// Held while a replica is started or stopped.
     changing: Mutex<()>,
+    is_shut_down: AtomicBool,
     spawn_tasks: SpawnTasks,
 }
 
 impl RunningReplicas {
     pub fn new(spawn_tasks: SpawnTasks) -> RunningReplicas {
-        RunningReplicas { by_shard: RwLock::default(), changing: Mutex::default(), spawn_tasks }
+        RunningReplicas {
+            by_shard: RwLock::default(),
+            changing: Mutex::default(),
+            is_shut_down: AtomicBool::new(false),
+            spawn_tasks,
+        }
     }
 
     pub(super) fn find<T>(&self, shard: ShardId, select: impl FnOnce(&Arc<Leader>) -> T) -> Option<T> {
@@ -101,6 +108,9 @@ impl LocalNode {
     /// slots. For `voter`, see [`Host::join`].
     pub async fn add_replica(&self, id: ShardId, slots: Slots, voter: Option<RaftId>) -> Result<RaftId, FsError> {
         let _guard = self.running.changing.lock().await;
+        if self.running.is_shut_down.load(Ordering::Relaxed) {
+            return Err(FsError::unavailable("this node is stopping"));
+        }
         // A stopped source of a merge may still own these slots.
         let recorded = self.host.recorded().map_err(|e| unavailable(&e))?;
         if self.cluster.map().is_ok_and(|map| recorded.iter().chain([&id]).any(|shard| map.is_retired(*shard))) {
@@ -108,7 +118,13 @@ impl LocalNode {
         }
         // Start split shards first, so that their state is not erased as a leftover below.
         self.start_split_shards_locked().await.map_err(|e| unavailable(&e))?;
-        if self.replica(id).is_none() && !self.host.recorded().map_err(|e| unavailable(&e))?.contains(&id) {
+        let recorded = self.host.recorded().map_err(|e| unavailable(&e))?;
+        if self.replica(id).is_none() && !recorded.contains(&id) {
+            if let Some(stopped) = recorded.iter().find(|shard| self.replica(**shard).is_none()) {
+                return Err(FsError::unavailable(format!(
+                    "the stopped replica of shard {stopped} may own these slots"
+                )));
+            }
             let other =
                 self.running.by_shard.read().iter().find(|(_, running)| running.overlaps(&slots)).map(|(id, _)| *id);
             if let Some(other) = other {
@@ -208,6 +224,7 @@ impl LocalNode {
     /// Stops everything; nothing can be started afterwards.
     pub async fn shutdown(&self) -> Result<(), RaftError> {
         let _guard = self.running.changing.lock().await;
+        self.running.is_shut_down.store(true, Ordering::Relaxed);
         // Collect only ids: a reference to a replica would keep its proposer task alive.
         let ids: Vec<ShardId> = self.running.by_shard.read().keys().copied().collect();
         for id in ids {

@@ -80,3 +80,14 @@ async fn snapshot_request_runs_to_its_end_without_its_connection() {
     drop(node);
     server.shutdown().await.unwrap();
 }
+
+#[tokio::test]
+async fn request_that_outlasts_a_shutdown_adds_no_second_owner_of_slots() {
+    let root = tempfile::tempdir().unwrap();
+    let (server, _) = start(root.path(), LONG_TTL).await;
+    let node = server.storage.service.node().unwrap();
+    let slots = node.leading_replica(ShardId(0)).unwrap().summary().slots.clone();
+    node.shutdown().await.unwrap();
+    assert!(node.add_replica(ShardId(1), slots, None).await.is_err());
+    assert!(!node.host.recorded().unwrap().contains(&ShardId(1)));
+}

@@ -51,6 +51,9 @@ impl Run {
             before(panic);
             std::process::exit(1);
         }));
+        if std::env::var_os("PANDO_SIM_TRACE").is_some() {
+            tracing_subscriber::fmt().with_env_filter("error,pando=info").with_ansi(false).without_time().init();
+        }
         let (seed, scenario) = (self.seed, self.scenario.clone());
         // A new thread has no cached random keys yet.
         std::thread::spawn(move || simulate(seed, &scenario)).join().unwrap()
