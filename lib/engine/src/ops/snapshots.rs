@@ -30,7 +30,8 @@ pub(super) fn create<V: View>(
     if txn.get(&key)?.is_some() {
         return Err(Errno::EEXIST.into());
     }
-    let (mut generation, known) = (txn.generation(), txn.snapshots().clone());
+    let known = txn.snapshots().clone();
+    let mut generation = txn.generation();
     if txn.level() >= FeatureLevel::INTERIM_SNAPSHOTS {
         generation = generation_of_root(generation);
     }
