@@ -9,7 +9,7 @@ use std::ops::ControlFlow;
 
 use pando_types::fragments::Cut;
 use pando_types::intent::{IntentId, IntentLock};
-use pando_types::{FileName, InodeId, OpId, ShardId};
+use pando_types::{FileName, InodeId, OpId, ShardId, SlotId};
 
 use crate::error::EngineError;
 use crate::keys::{after, intent, moving};
@@ -22,6 +22,7 @@ pub struct IntentLocks {
     inodes: BTreeMap<InodeId, IntentId>,
     positions: BTreeMap<InodeId, BTreeSet<IntentId>>,
     held: BTreeMap<IntentId, Vec<IntentLock>>,
+    overdue: BTreeSet<IntentId>,
     decided: BTreeMap<IntentId, OpId>,
     frozen_names: BTreeMap<InodeId, Cut>,
 }
@@ -94,6 +95,23 @@ impl IntentLocks {
         self.held.keys().copied()
     }
 
+    /// The prepared attempts that keep the shard in its generation: all but the overdue ones.
+    pub fn holding_generation(&self) -> impl Iterator<Item = IntentId> {
+        self.intents().filter(|id| !self.overdue.contains(id))
+    }
+
+    /// For each coordinator of overdue attempts, the slots of the records that they may change.
+    pub(crate) fn overdue_slots(&self) -> BTreeMap<ShardId, BTreeSet<SlotId>> {
+        let mut slots: BTreeMap<ShardId, BTreeSet<SlotId>> = BTreeMap::new();
+        for id in &self.overdue {
+            slots.entry(id.shard).or_default().extend(self.held[id].iter().filter_map(|lock| match lock {
+                IntentLock::Name(inode, _) | IntentLock::Inode(inode) => Some(inode.slot()),
+                IntentLock::Position(_) | IntentLock::Overdue => None,
+            }));
+        }
+        slots
+    }
+
     /// The attempts that this shard has decided and not yet forgotten, each with its operation. An
     /// aborted attempt has `Decided::ABORTED`.
     pub fn decided(&self) -> impl Iterator<Item = (IntentId, OpId)> {
@@ -118,6 +136,7 @@ impl IntentLocks {
                 other(self.inodes.get(inode)) || is_position_locked
             }
             IntentLock::Position(inode) => other(self.inodes.get(inode)),
+            IntentLock::Overdue => false,
         }
     }
 
@@ -132,6 +151,7 @@ impl IntentLocks {
             IntentLock::Name(parent, name) => self.names.entry(*parent).or_default().insert(name.clone(), id).is_none(),
             IntentLock::Inode(inode) => self.inodes.insert(*inode, id).is_none(),
             IntentLock::Position(inode) => self.positions.entry(*inode).or_default().insert(id),
+            IntentLock::Overdue => self.overdue.insert(id),
         };
         let held = self.held.entry(id).or_default();
         if new {
@@ -151,6 +171,7 @@ impl IntentLocks {
                     }
                 }
                 IntentLock::Inode(inode) => drop(self.inodes.remove(&inode)),
+                IntentLock::Overdue => drop(self.overdue.remove(&id)),
                 IntentLock::Position(inode) => {
                     let holders = self.positions.entry(inode).or_default();
                     holders.remove(&id);

@@ -43,7 +43,10 @@ pub use inode::{
     covering_directory, covering_leases, delegation, fragment_map, getattr, getattr_and_map, is_delegated_to,
     is_fragment, is_leasable, is_unfragmented_directory, refuse_delegated,
 };
-pub use interim::{home_snapshots, interim_changes, interim_snapshots, list_command, unnamed_snapshots};
+pub use interim::{
+    home_snapshots, interim_changes, interim_snapshots, list_command, overdue_changes, unconfirmed_snapshots,
+    unnamed_snapshots,
+};
 pub use links::{LinkedFile, linked_files, named_files};
 pub use logged::{has_extent, logged_object, logged_segments};
 pub use names::names;

@@ -5,6 +5,8 @@
 //! [`Step`]s and unlock.
 //! Not here: sending these values (metaserver) and applying them (engine).
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use serde::{Deserialize, Serialize};
 
 use crate::attr::{AttrChange, FileKind};
@@ -78,7 +80,7 @@ pub enum Fact {
     },
     /// An inode id that is reserved for the new directory.
     NewDirectory(InodeId),
-    /// The participant's generation, which does not advance until the change is finished.
+    /// The participant's generation, which stays until the change is finished or overdue.
     Generation(Generation),
 }
 
@@ -91,6 +93,17 @@ pub enum IntentLock {
     Inode(InodeId),
     /// Prevents moving or removing a directory. Several changes may share this lock.
     Position(InodeId),
+    /// Locks nothing. The coordinator is down, so the change does not hold back the generation.
+    Overdue,
+}
+
+/// The changes that a shard finishes in a later generation than the other shards.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OverdueChanges {
+    /// For each coordinator, the slots in which its unfinished changes may alter records.
+    pub waiting: BTreeMap<ShardId, BTreeSet<SlotId>>,
+    /// The last generation in which one was finished.
+    pub finished: Generation,
 }
 
 /// One action of a participant for a decided change.

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::epoch::Generation;
-use crate::ids::{InodeId, SlotId};
+use crate::ids::{InodeId, ShardId, SlotId};
 use crate::slot_blocks::USED_SLOT_BITS;
 use crate::snapshot::{NamedSnapshot, Snapshot, Snapshots};
 
@@ -31,13 +31,17 @@ pub fn generation_of_slot(current: Generation, slot: SlotId) -> Option<Generatio
 /// For each slot, the generation up to which shard 0 has adopted its snapshots.
 pub type AdoptedGenerations = BTreeMap<SlotId, Generation>;
 
-/// How a shard's list of snapshots differs from the last one of shard 0.
+/// What a shard knows of snapshots beyond the last list of shard 0.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct InterimSnapshots {
     /// With the ordinary user who is charged, which only the home knows.
     pub made: BTreeMap<Snapshot, Option<u32>>,
     pub deleted: BTreeSet<Snapshot>,
     pub adopted: AdoptedGenerations,
+    /// In shard 0: the new snapshots that are not acknowledged, and may have half of a change.
+    pub unconfirmed: BTreeSet<Snapshot>,
+    /// See [`crate::intent::OverdueChanges::finished`].
+    pub overdue_finished: Generation,
 }
 
 impl InterimSnapshots {
@@ -69,6 +73,7 @@ impl InterimSnapshots {
             *known = known.or(uid);
         }
         self.deleted.extend(other.deleted);
+        self.overdue_finished = self.overdue_finished.max(other.overdue_finished);
         self.made.retain(|snapshot, _| !is_adopted(&self.adopted, *snapshot) && !self.deleted.contains(snapshot));
     }
 
@@ -119,6 +124,10 @@ pub enum SnapshotAmendment {
     Adopt(Vec<InterimChange>),
     /// As `SetSnapshots`, once shard 0 has adopted anything.
     SetList { list: Snapshots, adopted: AdoptedGenerations },
+    /// At shard 0: a new snapshot is whole. ENOENT if it is deleted.
+    Confirm(Snapshot),
+    /// At any shard: lets the generation advance past the prepared changes of this coordinator.
+    MarkOverdue(ShardId),
 }
 
 #[cfg(test)]
@@ -143,7 +152,12 @@ mod tests {
         let [old, gone, new] = [1, 2, 3].map(|at| Snapshot { generation: Generation(at), directory: InodeId::ROOT });
         let mut late = InterimSnapshots { made: [(old, None), (gone, None), (new, None)].into(), ..Default::default() };
         let adopted = [(SlotId(0), old.generation)].into();
-        late.absorb(InterimSnapshots { made: [(new, Some(7))].into(), deleted: [gone].into(), adopted });
+        late.absorb(InterimSnapshots {
+            made: [(new, Some(7))].into(),
+            deleted: [gone].into(),
+            adopted,
+            ..Default::default()
+        });
         assert_eq!(late.amend(Snapshots::default()).live, [new]);
         assert_eq!(late.made[&new], Some(7));
     }

@@ -16,6 +16,7 @@ use tokio::time::Instant;
 use tracing::{info, warn};
 
 use super::attempt::finish_all;
+use super::snapshots::mark_overdue;
 use crate::node::LocalNode;
 use crate::node::peers::ASK_TIMEOUT;
 use crate::replica::Replica;
@@ -72,6 +73,11 @@ pub(crate) async fn run(node: Arc<LocalNode>) {
                 let (node, replica) = (node.clone(), replica.clone());
                 with_timeout(id, async move { finish_decided(&node, &replica, id, op, age).await })
             }));
+            if let Some(id) = locks.holding_generation().next() {
+                let node = node.clone();
+                let replica = replica.clone();
+                work.push(with_timeout(id, async move { mark_overdue(&node, &replica).await }));
+            }
             work.extend(prepared.into_iter().filter(|(_, age)| *age > PREPARED_AGE).map(|(id, _)| {
                 let (node, replica) = (node.clone(), replica.clone());
                 with_timeout(id, async move { ask_outcome(&node, &replica, id).await })

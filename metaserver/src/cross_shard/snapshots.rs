@@ -13,17 +13,18 @@ use std::time::Duration;
 use futures::future::try_join_all;
 use pando_engine::{Kv, read};
 use pando_types::interim::SnapshotAmendment;
-use pando_types::request::FindUndecided;
 use pando_types::{
-    Command, Envelope, Errno, ErrorKind, FeatureLevel, FileName, FsError, Generation, InodeId, Reply, ShardId,
+    Command, Envelope, Errno, ErrorKind, FeatureLevel, FileName, FsError, Generation, InodeId, Reply, ShardId, Snapshot,
 };
 use tokio::time::Instant;
 use tracing::{debug, warn};
 
 mod adoption;
 pub(crate) mod at_home;
+mod overdue;
 
 pub(crate) use adoption::{adopt_changes, list, list_finished, read_interim_changes, run_home};
+pub(crate) use overdue::{mark_overdue, read_overdue};
 
 use super::removed::is_removed;
 use crate::node::LocalNode;
@@ -93,7 +94,7 @@ async fn roll_back(replica: &Replica, directory: InodeId, name: FileName) -> Res
         if named.iter().all(|snapshot| snapshot.name != name) {
             return Ok(Reply::Done);
         }
-        replica.wait_for(|summary| summary.locks.intents().next().is_none(), INTERVAL).await;
+        replica.wait_for(|summary| summary.locks.holding_generation().next().is_none(), INTERVAL).await;
     }
 }
 
@@ -123,7 +124,7 @@ async fn try_create(
         // Check that the shards are reachable first, or the others would wait in the next
         // generation.
         send_list(node, replica, directory).await?;
-        refuse_undecided(node).await?;
+        overdue::require_untouched(node, directory).await?;
     }
     let generation = match propose_ending(node, replica, envelope).await? {
         Reply::Snapshot(generation) => generation,
@@ -137,6 +138,7 @@ async fn try_create(
     if node.cluster.level.present() >= FeatureLevel::REMOVED_TREES && is_removed(node, directory).await? {
         return Err(FsError::user(Errno::ENOENT));
     }
+    Box::pin(overdue::confirm(node, replica, Snapshot { generation, directory })).await?;
     Ok(Reply::Snapshot(generation))
 }
 
@@ -144,7 +146,11 @@ async fn try_create(
 pub(crate) async fn end_generation(node: &LocalNode, replica: &Replica) -> Result<Generation, FsError> {
     let ending = async {
         match propose_ending(node, replica, own_envelope(Command::EndGeneration)).await? {
-            Reply::Snapshot(generation) => send_list(node, replica, InodeId::ROOT).await.map(|()| generation),
+            Reply::Snapshot(generation) => {
+                send_list(node, replica, InodeId::ROOT).await?;
+                overdue::require_whole(node, Snapshot { generation, directory: InodeId::ROOT }).await?;
+                Ok(generation)
+            }
             other => Err(FsError::bug(format!("the end of a generation was answered with {other:?}"))),
         }
     };
@@ -173,10 +179,21 @@ async fn send_list(node: &LocalNode, root: &Replica, directory: InodeId) -> Resu
     broadcast(node, &root.read(|view| read::list_command(view)).await?, directory).await
 }
 
-/// Sends a command to all shards but 0, also to those that a split or a merge makes meanwhile.
-/// Fails if one is down that the tree of `directory` may need.
+/// Sends a command to all shards but 0.
 async fn broadcast(node: &LocalNode, command: &Command, directory: InodeId) -> Result<(), FsError> {
-    let mut done = BTreeSet::from([ShardId(0)]);
+    let send_to = |shard| async move { if shard == ShardId(0) { Ok(()) } else { send(node, shard, command).await } };
+    on_each_shard(node, directory, send_to).await.map(drop)
+}
+
+/// Asks all shards that are up, also those that a split or a merge makes meanwhile. Fails if one is
+/// down that the tree of `directory` may need.
+async fn on_each_shard<T, F: Future<Output = Result<T, FsError>>>(
+    node: &LocalNode,
+    directory: InodeId,
+    ask: impl Fn(ShardId) -> F,
+) -> Result<Vec<T>, FsError> {
+    let mut done = BTreeSet::new();
+    let mut answers = Vec::new();
     loop {
         let map = node.cluster.map()?;
         let ShardChoice { mut asked, skipped } = node.choose_shards(&map);
@@ -184,28 +201,11 @@ async fn broadcast(node: &LocalNode, command: &Command, directory: InodeId) -> R
         if asked.is_empty() {
             return match skipped.first() {
                 Some(shard) if directory == InodeId::ROOT => Err(FsError::shard_down(*shard)),
-                _ => node.require_outside(&map, &skipped, &[directory.slot()]).await,
+                _ => node.require_outside(&map, &skipped, &[directory.slot()]).await.map(|()| answers),
             };
         }
-        try_join_all(asked.into_keys().map(|shard| send(node, shard, command))).await?;
+        answers.extend(try_join_all(asked.into_keys().map(&ask)).await?);
     }
-}
-
-/// A shard that waits for the decision of one that is down cannot end its generation. It would take
-/// no more changes if the others did.
-async fn refuse_undecided(node: &LocalNode) -> Result<(), FsError> {
-    let ShardChoice { asked, skipped } = node.choose_shards(&*node.cluster.map()?);
-    let Some(down) = skipped.first() else { return Ok(()) };
-    let answers =
-        asked.into_keys().map(|shard| node.ask_shard(shard, FindUndecided { shard, coordinators: skipped.clone() }));
-    if try_join_all(answers).await?.contains(&true) { Err(FsError::shard_down(*down)) } else { Ok(()) }
-}
-
-/// Answers a [`FindUndecided`].
-pub(crate) async fn find_undecided(node: &LocalNode, request: FindUndecided) -> Result<bool, FsError> {
-    let replica = node.leading_replica(request.shard)?;
-    replica.fence().await?;
-    Ok(replica.summary().locks.intents().any(|intent| request.coordinators.contains(&intent.shard)))
 }
 
 async fn send(node: &LocalNode, shard: ShardId, command: &Command) -> Result<(), FsError> {
@@ -244,6 +244,9 @@ pub(crate) async fn run(node: Arc<LocalNode>) {
                 continue;
             }
         };
+        if let Err(error) = overdue::settle_unconfirmed(&node, &replica).await {
+            warn!(%error, "a snapshot that an earlier leader began is not finished yet");
+        }
         // A shard that was down gets the list when it is up again.
         let now = Some((snapshots.version, node.choose_shards(&map).asked));
         if sent != now {

@@ -78,7 +78,7 @@ pub(super) async fn dispatch(node: &LocalNode, caller: &Caller, request: PeerReq
         PeerRequest::ListFinishedSnapshots(request) => {
             answer(request, |r| snapshots::list_finished(node, r.of).boxed()).await
         }
-        PeerRequest::FindUndecided(request) => answer(request, |r| snapshots::find_undecided(node, r).boxed()).await,
+        PeerRequest::ReadOverdue(request) => answer(request, |r| snapshots::read_overdue(node, r.shard).boxed()).await,
         PeerRequest::TracePast(request) => answer(request, |r| history::trace_past(node, r).boxed()).await,
         PeerRequest::SettleMoves(request) => {
             answer(request, |r| moves::settle_others(node, r.payer, ProjectId::NONE).boxed()).await

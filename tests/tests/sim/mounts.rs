@@ -9,6 +9,7 @@ mod garbage;
 mod healing;
 mod interim;
 mod mount;
+mod overdue;
 mod scale;
 mod tree;
 mod unfragment;
@@ -35,6 +36,7 @@ pub async fn run_scenario(scenario: &str, world: Arc<World>) {
         "new_maps" => costs::new_maps(world).await,
         "unfragment" => unfragment::under_faults(world).await,
         "long_outage" => interim::long_outage(world).await,
+        "overdue" => overdue::coordinator_dies(world).await,
         "interim" => interim::under_faults(world).await,
         "copied_session" => garbage::copied_session(world).await,
         "leaks" => garbage::leaks(world).await,
@@ -61,6 +63,11 @@ fn sessions_outlast_an_outage_that_their_leader_survives() {
 fn snapshots_go_on_while_shard_0_is_down_and_stay_the_same() {
     run_seeds("mounts/interim", 5);
     run_seeds("mounts/long_outage", 2);
+}
+
+#[test]
+fn change_of_a_dead_coordinator_stops_only_the_snapshots_of_its_trees() {
+    run_seeds("mounts/overdue", 6);
 }
 
 #[test]

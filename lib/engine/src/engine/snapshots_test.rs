@@ -1,7 +1,8 @@
 //! Snapshots with recreated names, moved links, and cross-shard changes.
 
 use pando_types::command::RenameMode;
-use pando_types::intent::IntentId;
+use pando_types::intent::{IntentId, OverdueChanges, Step, Want};
+use pando_types::interim::SnapshotAmendment;
 use pando_types::request::{InodeRef, Located};
 use pando_types::{Command, Errno, Generation, InodeId, Reply, ShardId, Snapshot, Snapshots};
 
@@ -97,6 +98,29 @@ fn prepared_cross_shard_change_delays_the_next_generation() {
     let earlier = Snapshots { upto: Generation(7), ..next };
     assert_eq!(world.lead(Command::SetSnapshots(Box::new(earlier))), Reply::Done);
     assert_eq!(world.engine.generation(), Generation(2), "a list that is no newer changes nothing");
+}
+
+#[test]
+fn overdue_change_keeps_its_locks_and_lets_the_generation_end() {
+    let mut world = World::new();
+    let file = world.file(ROOT, "file");
+    let intent = IntentId { shard: ShardId(1), term: 1, number: 1 };
+    let wants = vec![Want::Name { parent: ROOT, name: name("file") }];
+    assert!(matches!(world.lead(Command::Prepare { intent, wants }), Reply::Facts(_)));
+    let mark = |shard| Command::AmendSnapshots(Box::new(SnapshotAmendment::MarkOverdue(ShardId(shard))));
+    world.lead(mark(2));
+    assert_eq!(world.lead(Command::EndGeneration), Reply::Busy);
+    world.lead(mark(1));
+    assert_eq!(world.lead(Command::EndGeneration), Reply::Snapshot(Generation::FIRST));
+    assert_eq!(world.unlink(ROOT, "file", None), Reply::Busy);
+    let waiting = [(ShardId(1), [ROOT.slot(), file.slot()].into())].into();
+    assert_eq!(read::overdue_changes(&world.view(), SHARD).unwrap(), OverdueChanges { waiting, ..Default::default() });
+
+    let steps = vec![Step::Touch { directory: ROOT, entries: 0, subdirectories: 0 }];
+    world.lead(Command::Finish { intent, steps });
+    let finished = OverdueChanges { finished: Generation(2), ..Default::default() };
+    assert_eq!(read::overdue_changes(&world.view(), SHARD).unwrap(), finished);
+    world.fsck();
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! InterimSnapshots: how this shard's list of snapshots differs from that of shard 0.
+//! InterimSnapshots: what this shard knows of snapshots beyond the list of shard 0.
 //!
 //! Key: shard. Value: version, the changes in `pando_types::codec`.
 //! Invariant: the stored list has these changes already.

@@ -10,10 +10,10 @@ use pando_types::command::Decide;
 use pando_types::intent::{Decided, Fact, IntentId, IntentLock, Step, Want};
 use pando_types::limits::{LOCKS_PER_INTENT_MAX, PATH_PER_WANT_MAX};
 use pando_types::project::Balance;
-use pando_types::{Errno, InodeId, OpId, Reply, SessionId};
+use pando_types::{Errno, InodeId, OpId, Reply, SessionId, ShardId};
 
 use super::names::{self, DentryPosition};
-use super::{OpError, delegation, detach, execute, fragment, retag, session, unlink, xattr};
+use super::{OpError, delegation, detach, execute, fragment, interim, retag, session, unlink, xattr};
 use crate::error::{Corrupt, EngineError};
 use crate::keys::dentry::{self, Dentry};
 use crate::keys::inode::Inode;
@@ -46,12 +46,24 @@ pub(super) fn prepare<V: View>(txn: &mut Txn<'_, V>, id: IntentId, wants: &[Want
         }
     }
     facts.push(Fact::Generation(txn.generation()));
+    take_locks(txn, id, locks);
+    Ok(Reply::Facts(facts))
+}
+
+/// Lets the generation advance while the coordinator is down. The locks stay.
+pub(super) fn mark_overdue<V: View>(txn: &mut Txn<'_, V>, coordinator: ShardId) -> Reply {
+    for id in Vec::from_iter(txn.locks().holding_generation().filter(|id| id.shard == coordinator)) {
+        take_locks(txn, id, vec![IntentLock::Overdue]);
+    }
+    Reply::Done
+}
+
+fn take_locks<V: View>(txn: &mut Txn<'_, V>, id: IntentId, locks: Vec<IntentLock>) {
     let all = txn.locks_mut();
     all.begin(id);
     locks.into_iter().for_each(|lock| all.take(id, lock));
     let value = intent::encode(all.held_by(id).unwrap_or_default());
     txn.put(intent::key(txn.shard(), id), value);
-    Ok(Reply::Facts(facts))
 }
 
 fn report_and_lock<V: View>(
@@ -133,8 +145,10 @@ pub(super) fn decide<V: View>(txn: &mut Txn<'_, V>, op: OpId, decide: &Decide) -
 
 /// Applies the steps and unlocks. An unknown attempt is already finished.
 pub(super) fn finish<V: View>(txn: &mut Txn<'_, V>, id: IntentId, steps: &[Step]) -> Result<Reply, OpError> {
-    if txn.locks().held_by(id).is_none() {
-        return Ok(Reply::Done);
+    let Some(held) = txn.locks().held_by(id) else { return Ok(Reply::Done) };
+    if held.contains(&IntentLock::Overdue) && !steps.is_empty() {
+        let generation = txn.generation();
+        interim::update(txn, |known| known.overdue_finished = generation)?;
     }
     for step in steps {
         apply_step(txn, step)?;

@@ -9,8 +9,8 @@ use pando_types::interim::{
 use pando_types::limits::{NAME_BYTES_MAX, SNAPSHOTS_MAX, SNAPSHOTS_RESERVED};
 use pando_types::{Errno, FileName, Generation, InodeId, NamedSnapshot, Reply, ShardId, Snapshot, Snapshots};
 
-use super::OpError;
-use super::snapshots::{has_share, set};
+use super::snapshots::{confirm, has_share, set};
+use super::{OpError, intent};
 use crate::error::EngineError;
 use crate::keys::{PREFIX_BYTES, after, home_snapshot, interim_snapshots, snapshot_name, snapshot_owner};
 use crate::kv::View;
@@ -18,7 +18,12 @@ use crate::read;
 use crate::txn::Txn;
 
 pub(super) fn amend<V: View>(txn: &mut Txn<'_, V>, amendment: &SnapshotAmendment) -> Result<Reply, OpError> {
-    if (txn.shard() == ShardId(0)) != matches!(amendment, SnapshotAmendment::Adopt(_)) {
+    let is_right_shard = match amendment {
+        SnapshotAmendment::MarkOverdue(_) => true,
+        SnapshotAmendment::Adopt(_) | SnapshotAmendment::Confirm(_) => txn.shard() == ShardId(0),
+        _ => txn.shard() != ShardId(0),
+    };
+    if !is_right_shard {
         return Err(Errno::EINVAL.into());
     }
     match amendment {
@@ -29,6 +34,8 @@ pub(super) fn amend<V: View>(txn: &mut Txn<'_, V>, amendment: &SnapshotAmendment
         SnapshotAmendment::CopyNames(named) => copy_names(txn, named),
         SnapshotAmendment::Adopt(changes) => adopt(txn, changes),
         SnapshotAmendment::SetList { list, adopted } => set(txn, list, adopted),
+        SnapshotAmendment::Confirm(snapshot) => confirm(txn, *snapshot),
+        SnapshotAmendment::MarkOverdue(coordinator) => Ok(intent::mark_overdue(txn, *coordinator)),
     }
 }
 
@@ -219,6 +226,18 @@ pub(super) fn receive_list<V: View>(
 
 fn load<V: View>(txn: &Txn<'_, V>) -> Result<InterimSnapshots, EngineError> {
     read::interim_snapshots(txn, txn.shard())
+}
+
+/// Changes a part of the record on which the list does not depend.
+pub(super) fn update<V: View>(
+    txn: &mut Txn<'_, V>,
+    change: impl FnOnce(&mut InterimSnapshots),
+) -> Result<(), EngineError> {
+    let mut interim = load(txn)?;
+    change(&mut interim);
+    interim.unconfirmed.retain(|snapshot| txn.snapshots().include(*snapshot));
+    txn.put(interim_snapshots::key(txn.shard()), interim_snapshots::encode(&interim));
+    Ok(())
 }
 
 /// Also drops the names of the snapshots that leave the list.

@@ -55,7 +55,19 @@ pub(super) fn create<V: View>(
     if let Some(uid) = user {
         txn.put(snapshot_owner::key(generation), snapshot_owner::encode(uid));
     }
+    if txn.level() >= FeatureLevel::INTERIM_SNAPSHOTS {
+        interim::update(txn, |known| _ = known.unconfirmed.insert(Snapshot { generation, directory }))?;
+    }
     Ok(Reply::Snapshot(generation))
+}
+
+/// ENOENT.
+pub(super) fn confirm<V: View>(txn: &mut Txn<'_, V>, snapshot: Snapshot) -> Result<Reply, OpError> {
+    if !txn.snapshots().include(snapshot) {
+        return Err(Errno::ENOENT.into());
+    }
+    interim::update(txn, |known| _ = known.unconfirmed.remove(&snapshot))?;
+    Ok(Reply::Done)
 }
 
 /// ENOSPC; EINVAL outside shard 0. Busy while a cross-shard change is prepared here.

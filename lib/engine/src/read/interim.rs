@@ -1,16 +1,33 @@
 //! What the home of a snapshot knows of it, and what it must exchange with shard 0.
 
+use pando_types::intent::OverdueChanges;
 use pando_types::interim::{InterimChange, InterimSnapshots, SnapshotAmendment};
 use pando_types::limits::SNAPSHOTS_MAX;
 use pando_types::{Command, InodeId, NamedSnapshot, ShardId, Snapshot};
 
-use super::{collect, slots, snapshots};
+use super::{collect, named_snapshots, slots, snapshots};
 use crate::error::{EngineError, ReadError};
+use crate::intent_locks::IntentLocks;
 use crate::keys::{after, home_snapshot, interim_snapshots as record};
 use crate::kv::View;
 
 pub fn interim_snapshots(view: &impl View, shard: ShardId) -> Result<InterimSnapshots, EngineError> {
     Ok(view.get(&record::key(shard))?.map(|value| record::decode(&value)).transpose()?.unwrap_or_default())
+}
+
+pub fn overdue_changes(view: &impl View, shard: ShardId) -> Result<OverdueChanges, ReadError> {
+    let waiting = IntentLocks::open(view, shard)?.overdue_slots();
+    Ok(OverdueChanges { waiting, finished: interim_snapshots(view, shard)?.overdue_finished })
+}
+
+/// The snapshots that shard 0 has made, and has neither confirmed nor deleted.
+pub fn unconfirmed_snapshots(view: &impl View) -> Result<Vec<NamedSnapshot>, ReadError> {
+    let mut found = Vec::new();
+    for snapshot in interim_snapshots(view, ShardId(0))?.unconfirmed {
+        let all = named_snapshots(view, &[snapshot.directory])?;
+        found.extend(all.into_iter().find(|named| named.snapshot == snapshot));
+    }
+    Ok(found)
 }
 
 /// The snapshots of a directory, by name; in the state of its own shard.

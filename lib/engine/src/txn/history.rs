@@ -41,7 +41,7 @@ impl<V: View> Txn<'_, V> {
     /// of it.
     pub fn advance_generation(&mut self, generation: Generation) -> bool {
         let generation = generation.min(Generation::LAST);
-        let may_rise = generation <= self.state.generation || self.locks.intents().next().is_none();
+        let may_rise = generation <= self.state.generation || self.locks.holding_generation().next().is_none();
         if may_rise {
             self.state.generation = self.state.generation.max(generation);
         }

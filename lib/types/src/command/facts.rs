@@ -241,6 +241,7 @@ fn amend_snapshots(amendment: &SnapshotAmendment) -> CommandFacts<'_> {
         | SnapshotAmendment::Add(_)
         | SnapshotAmendment::Remove(_)
         | SnapshotAmendment::Abandon(_) => row,
+        SnapshotAmendment::Confirm(_) | SnapshotAmendment::MarkOverdue(_) => bookkeeping(SentBy::AnyLeader),
         SnapshotAmendment::CopyNames(named) => with_names(named.len()),
         SnapshotAmendment::Adopt(changes) => with_names(changes.len()),
         SnapshotAmendment::SetList { list, adopted } => row.plus_numbers(2 * (list.live.len() + adopted.len())),

@@ -245,7 +245,7 @@ formats! {
         1, level 3, since (0, 3, 0), ALWAYS, b"\x01\x07\0\0\0\0\0\0\0\x03\0";
     }
     InterimSnapshots "record of interim snapshots" {
-        1, level 3, since (0, 3, 0), ALWAYS, b"\x01\x01\x01\x03\x04\x01\x07\x01\x02\x04\x01\0\x01";
+        1, level 3, since (0, 3, 0), ALWAYS, b"\x01\x01\x01\x03\x04\x01\x07\x01\x02\x04\x01\0\x01\x01\x05\x04\x06";
     }
     HomeSnapshot "record of a snapshot at its home" {
         1, level 3, since (0, 3, 0), ALWAYS, b"\x01\x03\0\0\0\0\0\0\0daily";

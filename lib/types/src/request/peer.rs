@@ -11,7 +11,7 @@ use super::backup::{ChainReport, ConfigureBackup, ReadChain, ReleaseSegments};
 use super::bandwidth::ReportCommitted;
 use super::copies::{ConfirmReads, ConfirmedReads};
 use super::placement::{
-    AnnounceMap, CheckClients, ConfirmFrozen, EndEpoch, FindUndecided, PastPlace, ReadShardSizes, ReadSlotLinks,
+    AnnounceMap, CheckClients, ConfirmFrozen, EndEpoch, PastPlace, ReadOverdue, ReadShardSizes, ReadSlotLinks,
     SplitGoal, TracePast,
 };
 use super::{
@@ -73,7 +73,7 @@ request_group! {
         ConfirmFrozen => RaftId,
         EndEpoch => ShardMap,
         ReadSlotLinks => SlotLinks,
-        FindUndecided => bool,
+        ReadOverdue => crate::intent::OverdueChanges,
         TracePast => Vec<PastPlace>,
         SettleMoves => bool,
         CheckClients => (),

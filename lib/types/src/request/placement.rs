@@ -84,11 +84,10 @@ pub struct ReadSlotLinks {
     pub slots: Vec<SlotId>,
 }
 
-/// Asks whether a shard has prepared a change that one of these shards must decide.
+/// Asks a shard for the cross-shard changes of which a snapshot could have only a part.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FindUndecided {
+pub struct ReadOverdue {
     pub shard: ShardId,
-    pub coordinators: Vec<ShardId>,
 }
 
 /// Follows the parents that directories had in snapshots, for as long as they are in the shard.

@@ -140,6 +140,7 @@ responses! {
     PastPlaces(Vec<super::PastPlace>),
     ShardSizes(BTreeMap<crate::ids::ShardId, u64>),
     InterimChanges(Vec<crate::interim::InterimChange>),
+    OverdueChanges(crate::intent::OverdueChanges),
 }
 
 impl Answer for () {

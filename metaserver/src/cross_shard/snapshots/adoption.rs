@@ -25,7 +25,7 @@ const BATCH_MAX: usize = 256;
 /// How long a new snapshot waits for its home. Then the client asks again.
 const NAME_WAIT: Duration = Duration::from_secs(1);
 
-fn is_enabled(node: &LocalNode) -> bool {
+pub(super) fn is_enabled(node: &LocalNode) -> bool {
     node.cluster.level.present() >= FeatureLevel::INTERIM_SNAPSHOTS
 }
 

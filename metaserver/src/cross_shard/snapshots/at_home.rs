@@ -11,7 +11,7 @@ use pando_types::{
 use tokio::time::timeout;
 use tracing::debug;
 
-use super::{DELETION_WAIT, SNAPSHOT_TIMEOUT, amend, broadcast, propose_ending, refuse_undecided, refused};
+use super::{DELETION_WAIT, SNAPSHOT_TIMEOUT, amend, broadcast, overdue, propose_ending, refused};
 use crate::cross_shard::removed::is_removed;
 use crate::node::LocalNode;
 use crate::replica::Replica;
@@ -53,7 +53,7 @@ async fn make(node: &LocalNode, home: &Replica, directory: InodeId, uid: Option<
         async || node.require_outside(&*node.cluster.map()?, &[ShardId(0)], &[directory.slot()]).await;
     require_outside_root().await?;
     // Its answers also bring the newest generation of any shard.
-    refuse_undecided(node).await?;
+    overdue::require_untouched(node, directory).await?;
     let begin = own_envelope(amend(SnapshotAmendment::Begin { directory, uid }));
     let snapshot = match propose_ending(node, home, begin).await? {
         Reply::Snapshot(generation) => Snapshot { generation, directory },
@@ -61,6 +61,7 @@ async fn make(node: &LocalNode, home: &Replica, directory: InodeId, uid: Option<
         _ => return Err(moving()),
     };
     broadcast(node, &amend(SnapshotAmendment::Add(snapshot)), directory).await?;
+    overdue::require_whole(node, snapshot).await?;
     // Shard 0 may have returned, and taken a part of the tree.
     require_outside_root().await?;
     if is_removed(node, directory).await? { Err(FsError::user(Errno::ENOENT)) } else { Ok(snapshot) }
@@ -110,7 +111,9 @@ async fn propose(home: &Replica, envelope: Envelope) -> Result<Reply, FsError> {
         let reply = home.proposer.propose(envelope.clone()).await?;
         match reply {
             Reply::Busy
-                if home.wait_for(|summary| summary.locks.intents().next().is_none(), SNAPSHOT_TIMEOUT).await => {}
+                if home
+                    .wait_for(|summary| summary.locks.holding_generation().next().is_none(), SNAPSHOT_TIMEOUT)
+                    .await => {}
             Reply::Busy => return Err(FsError::unavailable("a change across shards does not finish")),
             Reply::Elsewhere => return Err(moving()),
             reply => return Ok(reply),
