@@ -140,7 +140,7 @@ pub(crate) fn call<'a>(
                 }
                 NextStep::After(wait, reason) => {
                     if Instant::now() + wait >= deadline {
-                        return Err(attempts.timed_out(&address, &reason));
+                        return Err(attempts.timed_out(router, &address, &reason));
                     }
                     tokio::time::sleep(wait).await;
                 }
@@ -236,10 +236,11 @@ impl Attempts {
     }
 
     /// The error of a call whose time is up.
-    fn timed_out(self, address: &str, reason: &str) -> CallFailure {
-        let silence = format!(
-            "no answer from the metadata server at {address} in time ({reason}); `pando status` shows which nodes are alive"
-        );
+    fn timed_out(self, router: &Router, address: &str, reason: &str) -> CallFailure {
+        // This call may have waited behind one that was told of an outage.
+        let hint =
+            router.outages.cause_of_delay().unwrap_or_else(|| "`pando status` shows which nodes are alive".into());
+        let silence = format!("no answer from the metadata server at {address} in time ({reason}); {hint}");
         CallFailure::Error(FsError::unavailable(self.outage.unwrap_or(silence)))
     }
 

@@ -89,7 +89,8 @@ pub(crate) async fn is_in_removed_tree(node: &LocalNode, home: &Replica, command
         match attachment(node, directory).await? {
             Attachment::Removed => return Ok(true),
             Attachment::Unknown if source == Some(Attachment::Attached) => {
-                return Err(FsError::unavailable("the shard of a directory above the new name does not answer"));
+                let silent = || FsError::unavailable("the shard of a directory above the new name does not answer");
+                return Err(node.health().down.first().copied().map_or_else(silent, FsError::shard_down));
             }
             found => source = Some(found),
         }

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::try_join_all;
+use futures::future::join_all;
 use pando_engine::{Kv, read};
 use pando_types::interim::SnapshotAmendment;
 use pando_types::{
@@ -194,17 +194,28 @@ async fn on_each_shard<T, F: Future<Output = Result<T, FsError>>>(
 ) -> Result<Vec<T>, FsError> {
     let mut done = BTreeSet::new();
     let mut answers = Vec::new();
+    // Those that are found to be down while they are asked.
+    let mut failed = Vec::new();
     loop {
         let map = node.cluster.map()?;
-        let ShardChoice { mut asked, skipped } = node.choose_shards(&map);
+        let ShardChoice { mut asked, mut skipped } = node.choose_shards(&map);
         asked.retain(|shard, _| done.insert(*shard));
         if asked.is_empty() {
+            skipped.extend(&failed);
             return match skipped.first() {
                 Some(shard) if directory == InodeId::ROOT => Err(FsError::shard_down(*shard)),
                 _ => node.require_outside(&map, &skipped, &[directory.slot()]).await.map(|()| answers),
             };
         }
-        answers.extend(try_join_all(asked.into_keys().map(&ask)).await?);
+        let results = join_all(asked.keys().copied().map(&ask).collect::<Vec<F>>()).await;
+        for (shard, result) in asked.into_keys().zip(results) {
+            match result {
+                // Not `shard_down`, which tells `run` that all shards that are up have the list.
+                Err(error) if directory == InodeId::ROOT => return Err(FsError::unavailable(error.detail)),
+                Err(error) if error.is_shard_down() => failed.push(shard),
+                result => answers.push(result?),
+            }
+        }
     }
 }
 
@@ -217,7 +228,7 @@ async fn send(node: &LocalNode, shard: ShardId, command: &Command) -> Result<(),
             Ok(Reply::Refused(Errno::EAGAIN)) => return Err(FsError::unavailable("shard 0 has returned meanwhile")),
             Ok(other) => return Err(FsError::bug(format!("a list of snapshots was answered with {other:?}"))),
             Err(_) if node.cluster.map()?.is_retired(shard) => return Ok(()),
-            Err(error) if error.is_shard_down() => return Err(FsError::unavailable(error.detail)),
+            Err(error) if error.is_shard_down() => return Err(error),
             Err(error) => error,
         };
         if Instant::now() >= deadline {
@@ -244,8 +255,8 @@ pub(crate) async fn run(node: Arc<LocalNode>) {
                 continue;
             }
         };
-        if let Err(error) = overdue::settle_unconfirmed(&node, &replica).await {
-            warn!(%error, "a snapshot that an earlier leader began is not finished yet");
+        if let Err(error) = overdue::delete_unconfirmed(&node, &replica).await {
+            debug!(%error, "the unfinished snapshots of an earlier leader cannot be deleted yet");
         }
         // A shard that was down gets the list when it is up again.
         let now = Some((snapshots.version, node.choose_shards(&map).asked));

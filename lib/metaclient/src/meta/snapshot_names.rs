@@ -1,6 +1,6 @@
 //! Lists, creates and deletes snapshots: at shard 0, or at their directory's shard if that is down.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures::future::try_join_all;
 use pando_types::request::{ListSnapshots, ListSnapshotsAtHome};
@@ -8,6 +8,10 @@ use pando_types::{Command, Errno, FeatureLevel, FileName, FsError, InodeId, Name
 
 use super::Meta;
 use crate::connection::ROOT_SLOT;
+
+/// By this time the servers know of a shard that has lost its majority.
+const OUTAGE_NOTICED: Duration = Duration::from_secs(8);
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 impl Meta {
     /// The snapshots of these directories, ordered by directory and name. An empty list means all.
@@ -41,7 +45,20 @@ impl Meta {
             None => Command::CreateSnapshot { directory, name },
             Some(uid) => Command::CreateUserSnapshot { directory, name, uid },
         };
-        self.change_snapshots(directory, at_root, at_home).await
+        let begun = tokio::time::Instant::now();
+        loop {
+            match self.change_snapshots(directory, at_root.clone(), at_home.clone()).await {
+                // A silent shard is skipped, or named, once it is known to be down.
+                Err(error)
+                    if error.errno == Errno::EAGAIN
+                        && error.quoted_outage().is_none()
+                        && begun.elapsed() < OUTAGE_NOTICED =>
+                {
+                    tokio::time::sleep(RETRY_PAUSE).await;
+                }
+                result => return result,
+            }
+        }
     }
 
     async fn change_snapshots(&self, directory: InodeId, at_root: Command, at_home: Command) -> Result<(), FsError> {

@@ -8,15 +8,12 @@ use pando_types::intent::OverdueChanges;
 use pando_types::interim::SnapshotAmendment;
 use pando_types::request::ReadOverdue;
 use pando_types::{FsError, Generation, InodeId, Reply, ShardId, Snapshot};
-use tokio::time::timeout;
-use tracing::warn;
+use tracing::info;
 
 use super::adoption::is_enabled;
-use super::{PAUSE, SNAPSHOT_TIMEOUT, amend, on_each_shard, roll_back, send_list};
+use super::{PAUSE, amend, on_each_shard, roll_back};
 use crate::node::LocalNode;
 use crate::replica::Replica;
-
-const LATE_CHANGE: &str = "a shard has just returned and finished an old change";
 
 /// Lets a shard's generation advance past the changes whose coordinators are down.
 pub(crate) async fn mark_overdue(node: &LocalNode, replica: &Replica) -> Result<(), FsError> {
@@ -51,7 +48,7 @@ pub(super) async fn require_whole(node: &LocalNode, snapshot: Snapshot) -> Resul
     }
     let answers = on_each_shard(node, snapshot.directory, |shard| ask(node, shard)).await?;
     if answers.iter().any(|changes| changes.finished > snapshot.generation) {
-        return Err(FsError::unavailable(LATE_CHANGE));
+        return Err(FsError::unavailable("a shard has just returned and finished an old change"));
     }
     let waiting = Vec::from_iter(answers.into_iter().flat_map(|changes| changes.waiting));
     if waiting.is_empty() {
@@ -100,21 +97,12 @@ pub(super) async fn confirm(node: &LocalNode, root: &Replica, snapshot: Snapshot
     }
 }
 
-/// Confirms or deletes the snapshots that an earlier leader has left unfinished.
-pub(super) async fn settle_unconfirmed(node: &LocalNode, root: &Replica) -> Result<(), FsError> {
+/// Deletes the snapshots that an earlier leader has left unfinished. A client that waits retries.
+pub(super) async fn delete_unconfirmed(node: &LocalNode, root: &Replica) -> Result<(), FsError> {
     let _guard = node.cluster.snapshot_lock.lock().await;
     for named in root.read(|view| read::unconfirmed_snapshots(view)).await? {
-        let directory = named.snapshot.directory;
-        let confirmed = async {
-            send_list(node, root, directory).await?;
-            confirm(node, root, named.snapshot).await
-        };
-        let Ok(Err(error)) = timeout(SNAPSHOT_TIMEOUT, confirmed).await else { continue };
-        if !error.is_shard_down() && error.detail != LATE_CHANGE {
-            return Err(error);
-        }
-        warn!(name = %named.name, %error, "deleting a snapshot that was never acknowledged, and cannot be finished");
-        roll_back(root, directory, named.name).await?;
+        let reply = roll_back(root, named.snapshot.directory, named.name.clone()).await?;
+        info!(name = %named.name, ?reply, "deleting a snapshot that was never acknowledged");
     }
     Ok(())
 }

@@ -58,7 +58,8 @@ pub async fn coordinator_dies(world: Arc<World>) {
                 sleep(Duration::from_millis(1)).await;
             }
             doomed.iter().for_each(|node| world.crash(*node));
-            sleep(Duration::from_secs(12)).await;
+            other.meta.create_snapshot(beside, name(&format!("early-{round}")), 0).await.unwrap();
+            sleep(Duration::from_secs(6)).await;
             let is_overdue = !read::overdue_changes(&kv.view(), ShardId(surviving)).unwrap().waiting.is_empty();
             other.meta.create_snapshot(beside, name(&format!("{round}")), 0).await.unwrap();
             other.make(beside, name(&format!("{round}")), NewNode::File).await.unwrap();
