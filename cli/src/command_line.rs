@@ -47,6 +47,8 @@ enum Verb {
     #[cfg(feature = "mount")]
     #[command(hide = true)]
     VirtioDevice(verbs::virtio::VirtioDeviceArgs),
+    #[cfg(feature = "mount")]
+    Cache(verbs::cache::CacheArgs),
     S3(verbs::s3::S3Args),
     Status(verbs::status::StatusArgs),
     Top(verbs::top::TopArgs),
@@ -107,6 +109,8 @@ pub fn run(cli: &Cli) -> anyhow::Result<ExitCode> {
         Verb::Virtio(args) => verbs::virtio::run(args, cli.json),
         #[cfg(feature = "mount")]
         Verb::VirtioDevice(args) => verbs::virtio::run_device(args),
+        #[cfg(feature = "mount")]
+        Verb::Cache(args) => verbs::cache::run(args, cli.json),
         Verb::S3(args) => block_on(verbs::s3::run(args, cli.json)),
         Verb::Status(args) => block_on(verbs::status::run(args, cli.json)),
         Verb::Top(args) => verbs::top::run(args, cli.json),

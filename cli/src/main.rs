@@ -12,6 +12,7 @@ mod certificates;
 mod cluster;
 mod command_line;
 mod data_directory;
+mod group_flags;
 mod keeper_link;
 mod limits;
 mod log;

@@ -5,6 +5,8 @@
 
 pub mod ask;
 pub mod backup;
+#[cfg(feature = "mount")]
+pub mod cache;
 pub mod cert;
 pub mod checkpoint;
 pub mod clone;

@@ -38,6 +38,7 @@ pub mod mounted;
 pub mod order;
 #[doc(hidden)]
 pub mod ranks;
+mod uploaded;
 
 /// The file that marks a checkpoint. It holds the number of ranks. Its mtime is the time of
 /// publication, or the start of a save by the Python package's writer for PyTorch.

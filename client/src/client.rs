@@ -8,6 +8,7 @@
 //! attributes include this client's uncommitted writes.
 
 mod batches;
+mod cache_group;
 mod config;
 mod handles;
 mod project_list;
@@ -289,6 +290,7 @@ impl Client {
             let files = self.shared.files.shutdown().await;
             let names = self.namespace.flush().await;
             self.namespace.report_last_reads().await;
+            self.shared.files.leave_group(self.meta()).await;
             self.meta().shut_down().await;
             files.and(names)
         })
@@ -456,6 +458,13 @@ impl Client {
     /// segment.
     pub async fn unstored(&self, inode: InodeId) -> Result<Unstored, FsError> {
         self.shared.files.unstored(inode).await
+    }
+
+    /// Whether a file has bytes that a staging folder has yet to upload. For a directory: whether
+    /// any file may have. Asks the store only about the segments of such folders.
+    #[doc(hidden)]
+    pub fn awaits_upload(&self, inode: InodeId) -> BoxFuture<'_, Result<bool, FsError>> {
+        Box::pin(async move { self.shared.files.awaits_upload(&self.getattr(inode).await?).await })
     }
 
     /// Lets the reads of an open file make room in the local cache, however much the other files

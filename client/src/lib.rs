@@ -12,6 +12,7 @@ mod file;
 mod file_locks;
 mod folder_lock;
 mod folder_version;
+mod group;
 #[doc(hidden)]
 pub mod interruptible;
 mod joined_calls;
@@ -39,6 +40,7 @@ pub use file::segments::staging::Staging;
 #[doc(hidden)]
 pub use file::take_over::{InheritedHandle, StoredFiles};
 pub use file_locks::{Locking, Locks};
+pub use group::config::CacheGroupConfig;
 pub use memory::is_limited;
 pub use memory::jobs::Jobs;
 pub use memory::pressure::Level;
@@ -55,6 +57,7 @@ pub use pando_metaclient::{change_record, mount_state, time_scale};
 #[doc(hidden)]
 pub use pando_segments::{Environment, ForeignBuckets, ForeignStore, ListedObject, ObjectPage, SegmentError};
 pub use pando_types::ErrorKind;
+pub use pando_types::cache_group::CacheGroupName;
 pub use pando_types::command::AttrChange;
 pub use pando_types::command::{Create, NewNode};
 pub use pando_types::comparison::Comparison;

@@ -20,6 +20,7 @@ use pando_types::{Attr, Errno, FileName, FsError, InodeId, SlotId, XattrName};
 use tokio_util::task::TaskTracker;
 
 use crate::client::{Client, ClientConfig};
+use crate::group::config::CacheGroupConfig;
 use crate::joined_calls::JoinedCalls;
 use crate::permission::{self, CHANGE_NAMES};
 use crate::protection::FILE_MODE;
@@ -96,6 +97,11 @@ impl UserClient {
         let view = UserView::new(client.meta().clone(), User::ROOT, Some(own_xattr));
         let shared = SharedByUsers { client, publishes: JoinedCalls::default(), tasks };
         Ok(UserClient { view, shared: Arc::new(shared) })
+    }
+
+    /// As [`Client::join_cache_group`].
+    pub async fn join_cache_group(&self, config: CacheGroupConfig) -> Result<(), FsError> {
+        self.shared.client.join_cache_group(config).await
     }
 
     /// The same client for another user, whose view begins at `root`.

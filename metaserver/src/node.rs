@@ -24,6 +24,7 @@ use replicas::RunningReplicas;
 
 pub(crate) mod attached;
 pub(crate) mod backup_memory;
+pub(crate) mod cache_groups;
 pub(crate) mod clock_survey;
 pub(crate) mod disk_space;
 pub(crate) mod health;
@@ -66,6 +67,7 @@ pub(crate) struct LocalNode {
     pub activity_samples: tokio::sync::Semaphore,
     pub qos: qos_memory::QosMemory,
     pub backup: backup_memory::BackupMemory,
+    pub cache_groups: parking_lot::Mutex<Option<cache_groups::MemberLists>>,
 }
 
 impl LocalNode {

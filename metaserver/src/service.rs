@@ -23,6 +23,7 @@ use crate::leader::leases::scope;
 use crate::node::LocalNode;
 
 mod any_replica;
+mod cache_group;
 mod cluster;
 mod detached;
 mod file;

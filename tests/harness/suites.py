@@ -74,6 +74,9 @@ SUITES: dict[str, PythonSuite] = {
     "virtio": PythonSuite(("tests/virtio/test_device.py",)),
     "import": PythonSuite(_files("tests/imports/test_*.py")),
     "gateway": PythonSuite(_files("tests/gateway/test_*.py"), groups=("boto3",), in_memory=True),
+    "cache-group": PythonSuite(
+        _files("tests/cache_group/test_*.py"), groups=("boto3",), in_memory=True
+    ),
     "insight": PythonSuite(_files("tests/insight/test_*.py"), groups=("mcp",), in_memory=True),
     "python": PythonSuite(
         _files("tests/python_package/test_*.py", without=_TORCH_FILES),

@@ -8,7 +8,7 @@ use crate::limits::HELP_COLUMNS_MAX;
 
 /// Headings and their verbs. Other verbs appear under [`OTHER_VERBS`].
 const VERB_GROUPS: [(&str, &[&str]); 7] = [
-    ("Serving and Mounting", &["up", "server", "mount", "umount", "s3", "virtio"]),
+    ("Serving and Mounting", &["up", "server", "mount", "umount", "s3", "virtio", "cache"]),
     ("File and Training", &["checkpoint", "warm", "flush", "rm", "du", "import"]),
     ("Snapshot", &["snapshot", "clone", "trash"]),
     ("Data Insight", &["report", "query", "insight", "ask", "mcp"]),
@@ -91,8 +91,8 @@ fn with_groups_and_examples(mut verb: Command) -> Command {
 
 fn with_heading(flag: Arg) -> Arg {
     match GROUPS.iter().find(|(_, flags)| flags.contains(&flag.get_id().as_str())) {
-        Some((heading, _)) => flag.help_heading(*heading),
-        None => flag,
+        Some((heading, _)) if flag.get_help_heading().is_none() => flag.help_heading(*heading),
+        _ => flag,
     }
 }
 

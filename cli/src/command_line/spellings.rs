@@ -26,7 +26,7 @@ pub fn declared(mut args: Vec<OsString>) -> Vec<OsString> {
             args[verb] = "replace".into();
             words.retain(|word| word != "--replace");
         }
-        Some("mount" | "virtio") => move_meta_to_front(&mut words),
+        Some("mount" | "virtio" | "cache") => move_meta_to_front(&mut words),
         _ => {}
     }
     args.append(&mut words);

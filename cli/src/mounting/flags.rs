@@ -118,6 +118,10 @@ impl MountFlags {
         })
     }
 
+    pub fn has_staged_paths(&self) -> bool {
+        !self.staged.is_empty()
+    }
+
     /// The local files and folders, as the user wrote them.
     pub fn local_paths(&self) -> impl Iterator<Item = &Path> {
         [&self.local_cache, &self.staging, &self.memory_log].into_iter().filter_map(Option::as_deref)

@@ -8,8 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
+use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 use pando_client::mount_state::MountState;
-use pando_client::{AttrChange, Client, ClientConfig, FsError, InodeId, Local, TenantName, Tls};
+use pando_client::{
+    AttrChange, CacheGroupConfig, CacheNeed, Client, ClientConfig, FsError, InodeId, Local, TenantName, Tls,
+};
 use pando_client_fuse::{MountOptions, Mounted};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -52,6 +55,7 @@ pub struct MountSource {
     pub tenant: Option<TenantName>,
     /// The file that records the session id for the next start.
     pub session_file: Option<PathBuf>,
+    pub cache_group: Option<CacheGroupConfig>,
 }
 
 /// How a worker comes by its mount.
@@ -149,6 +153,7 @@ impl MountRun<'_> {
         }
         let served = async {
             let cluster = client.cluster_id().await?;
+            self.join_cache_group(&client).await?;
             let mounted = pando_client_fuse::mount(client.clone(), path, self.options()).await?;
             let announce = async {
                 wait_for_answer(path).await?;
@@ -172,11 +177,29 @@ impl MountRun<'_> {
         let client = client.map_err(|error| anyhow!(error.detail))?;
         ensure!(client.cluster_id().await? == cluster, "another cluster answers at {address} now");
         self.prepare(&client);
+        match (self.join_cache_group(&client).await, cache_need) {
+            (Err(error), CacheNeed::Optional) => tracing::warn!(%error, "the mount goes on without its cache group"),
+            (joined, _) => joined?,
+        }
         let mounted = pando_client_fuse::take_over(client.clone(), self.point.path(), self.options(), mount).await?;
         if let Some(log) = log {
             daemon::detach(&log)?;
         }
         Ok((client, mounted))
+    }
+
+    async fn join_cache_group(&self, client: &Client) -> anyhow::Result<()> {
+        let group = self.source.cache_group.clone();
+        let is_in_memory = |folder: &Path| statfs(folder).is_ok_and(|found| found.filesystem_type() == TMPFS_MAGIC);
+        let has_copies = group.as_ref().is_some_and(|group| group.copies_staged);
+        if self.flags.has_staged_paths() && !has_copies && client.staging_folder().is_some_and(is_in_memory) {
+            output::report("warning: --staging is in memory, so a reboot loses closed files; add --staged-copies 2");
+        }
+        match group {
+            Some(group) => client.join_cache_group(group).await.map_err(|error| anyhow!(error.detail))?,
+            None => client.drop_group_pieces(),
+        }
+        Ok(())
     }
 
     fn prepare(&self, client: &Client) {

@@ -79,7 +79,7 @@ pub fn unmount(mountpoint: &Path, force: bool, time_max: Duration) -> anyhow::Re
     if let StoreOutcome::CutOff(cause) = answer {
         output::report(&format!("{cause}; check the mount's log for data that was not stored"));
     }
-    match staging.map(|directory| (bytes_below(&directory), directory)) {
+    match staging.map(|directory| (staged_bytes(&directory), directory)) {
         Some((left @ 1.., directory)) => bail!(
             "{} is unmounted, but {} are only in {}, because the upload to the object store failed; \
              mount again with this staging directory to store them",
@@ -170,6 +170,12 @@ fn show(progress: &mut ProgressLine, activity: &str, time_max: Duration) {
 fn staging(point: &Path) -> Option<PathBuf> {
     let directory = attributes::read(point, PandoAttribute::Staging.name()).ok()?;
     Some(PathBuf::from(OsStr::from_bytes(&directory)))
+}
+
+/// Segments lie in folders with names of two digits. A local cache may have files beside those.
+fn staged_bytes(directory: &Path) -> u64 {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+    entries.filter(|entry| entry.file_name().len() == 2).map(|entry| bytes_below(&entry.path())).sum()
 }
 
 fn bytes_below(directory: &Path) -> u64 {

@@ -3,10 +3,12 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use pando_client::{TenantName, Tls};
+use anyhow::Context;
+use pando_client::{CacheGroupConfig, TenantName, Tls};
 use serde_json::json;
 
 use crate::data_directory;
+use crate::group_flags::{GroupMemberFlags, HEADING};
 use crate::keeper_link::main_pid;
 use crate::monitor::{Monitor, MonitorFlags};
 use crate::mounting::flags::MountFlags;
@@ -16,7 +18,7 @@ use crate::mounting::retry::RetryFlags;
 use crate::mounting::serve::{MountOrigin, MountRun, MountSource};
 use crate::mounting::worker::{self, FixedSettings};
 use crate::mounting::{daemon, keeper, processes};
-use crate::output::{Text, escape, with_name};
+use crate::output::{Text, escape, size, with_name};
 use crate::runtime::block_on;
 use crate::signals::StopSignal;
 use crate::tls::TlsFlag;
@@ -36,6 +38,14 @@ pub struct MountArgs {
     #[command(flatten)]
     mount: MountFlags,
     #[command(flatten)]
+    group: GroupMemberFlags,
+    /// With 2, `close` of a staged file also waits until a member on another machine has the data
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=2), env = "PANDO_STAGED_COPIES", help_heading = HEADING)]
+    staged_copies: u8,
+    /// The most bytes per second that are sent as second copies
+    #[arg(long, value_name = "SIZE", default_value = "2G", value_parser = copy_rate, env = "PANDO_STAGED_COPY_RATE", help_heading = HEADING)]
+    staged_copy_rate: u64,
+    #[command(flatten)]
     certificates: TlsFlag,
     /// Show only this tenant's tree, as the whole file system; a tenant's certificate implies it
     #[arg(long, value_name = "NAME", env = "PANDO_TENANT")]
@@ -45,6 +55,24 @@ pub struct MountArgs {
     log: Option<PathBuf>,
     #[command(flatten)]
     monitor: MonitorFlags,
+}
+
+fn copy_rate(text: &str) -> Result<u64, String> {
+    Some(size::parse(text)?).filter(|bytes| *bytes >= 1 << 20).ok_or_else(|| "give at least 1M".into())
+}
+
+impl MountArgs {
+    fn cache_group(&self) -> anyhow::Result<Option<CacheGroupConfig>> {
+        let mut group = self.group.config();
+        if self.staged_copies > 1 {
+            let member = group.as_mut().filter(|group| !group.is_take_only && self.mount.has_staged_paths());
+            let member =
+                member.context("--staged-copies 2 needs --staged, and --cache-group without --cache-take-only")?;
+            member.copies_staged = true;
+            member.copy_bytes_per_second = self.staged_copy_rate;
+        }
+        Ok(group)
+    }
 }
 
 pub(super) fn with_ports(meta: &str) -> Result<String, String> {
@@ -115,6 +143,7 @@ fn work(args: &MountArgs, as_json: bool) -> anyhow::Result<ExitCode> {
         tls,
         tls_folder: args.certificates.folder()?,
         session_file,
+        cache_group: args.cache_group()?,
     };
     let shown = escape::shell(point.path());
     let json = json!({ "ready": true, "address": args.meta, "pid": main_pid() });

@@ -13,6 +13,7 @@ use pando_s3_gateway::{Gateway, GatewayConfig};
 use serde_json::json;
 
 use crate::cluster::{AdminConnection, ClusterArgs, root_path};
+use crate::group_flags::GroupReaderFlags;
 use crate::monitor::{Monitor, MonitorFlags};
 use crate::output::{self, escape, size, time};
 use crate::signals::StopSignal;
@@ -60,6 +61,8 @@ pub struct S3Args {
     /// Let browsers call the gateway from these origins, like https://app.example.org, or `*`
     #[arg(long, value_name = "ORIGINS", value_delimiter = ',', value_parser = origin, env = "PANDO_S3_CORS_ORIGINS")]
     cors_origins: Vec<String>,
+    #[command(flatten)]
+    group: GroupReaderFlags,
     /// Append a line of JSON for each request to this file
     #[arg(long, value_name = "FILE", env = "PANDO_S3_ACCESS_LOG", help_heading = "Monitoring")]
     access_log: Option<PathBuf>,
@@ -150,6 +153,7 @@ impl S3Args {
             upload_expiry: self.upload_expiry.unwrap_or(defaults.upload_expiry),
             cors_origins: self.cors_origins.clone(),
             access_log: self.access_log.clone(),
+            cache_group: self.group.config(),
             ..defaults
         })
     }

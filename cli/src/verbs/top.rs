@@ -129,7 +129,7 @@ fn show(before: &MetricSample, now: &MetricSample, time: Duration) -> output::Te
         0 => "no limit".into(),
         limit => format!("{} of {}", bytes("group_used_bytes"), size::show(limit)),
     };
-    output::table(&[
+    let mut rows = vec![
         ("operations", interval.calls("operation_seconds")),
         ("most frequent", interval.most_frequent()),
         ("ended with EIO", errors("io_errors_total")),
@@ -149,7 +149,33 @@ fn show(before: &MetricSample, now: &MetricSample, time: Duration) -> output::Te
         ("host memory", level[(number("memory_level") as usize).min(3)].into()),
         ("free for programs", bytes("host_available_bytes")),
         ("control group", group),
-    ])
+    ];
+    if now.contains_key("cache_group_members") {
+        let [members, failed] = ["cache_group_members", "cache_group_failed_members"].map(number);
+        let per_byte = |missed: f64, read: f64| if read > 0.0 { missed / read } else { 0.0 };
+        let lately = per_byte(interval.rate("cache_group_missed_bytes_total"), interval.rate("read_bytes_total"));
+        let total = per_byte(number("cache_group_missed_bytes_total") as f64, number("read_bytes_total") as f64);
+        rows.extend([
+            (
+                "cache group",
+                format!(
+                    "{}, {failed} silent, {}",
+                    output::human::count(members, "member"),
+                    bytes("cache_group_capacity_bytes")
+                ),
+            ),
+            (
+                "held for the group",
+                format!("{}, {} pinned", bytes("cache_group_held_bytes"), bytes("cache_group_pinned_bytes")),
+            ),
+            ("hits in own pieces", rate("cache_group_own_bytes_total")),
+            ("hits at other members", rate("cache_group_peer_bytes_total")),
+            ("missed in the group", rate("cache_group_missed_bytes_total")),
+            ("store bytes per byte", format!("{lately:.2}, {total:.2} in total")),
+            ("sent to members", rate("cache_group_sent_bytes_total")),
+        ]);
+    }
+    output::table(&rows)
 }
 
 #[cfg(test)]

@@ -118,6 +118,7 @@ async fn start_and_serve(
         let session_file = Some(data.session());
         let (source, retry) = (address.clone(), RetryFlags::default());
         let mount_source = MountSource {
+            cache_group: None,
             source,
             retry,
             address,

@@ -10,6 +10,7 @@ use pando_virtio_fs::{Daemon, DaemonOptions};
 use serde_json::json;
 
 use super::mount::{stated_tenant, with_ports};
+use crate::group_flags::GroupMemberFlags;
 use crate::mounting::flags::{NOBODY, memory, user};
 use crate::output::time;
 use crate::output::{self, escape, with_name};
@@ -64,6 +65,8 @@ pub struct VirtioArgs {
     /// Show only this tenant's tree, as the whole file system; a tenant's certificate implies it
     #[arg(long, value_name = "NAME", env = "PANDO_TENANT")]
     tenant: Option<TenantName>,
+    #[command(flatten)]
+    group: GroupMemberFlags,
 }
 
 /// Hold a virtual machine's connection for `pando virtio`, which starts this itself
@@ -85,6 +88,7 @@ impl VirtioArgs {
             tenant: stated_tenant(self.tenant.as_ref(), tls.as_ref())?,
             client: ClientConfig { tls, memory_max: self.memory_max, ..ClientConfig::default() },
             guest: GuestOptions { directory: directory.into(), squash, cache_time: self.cache },
+            cache_group: self.group.config(),
             lock_wait: self.lock_wait,
             device_verb: "virtio-device",
         })

@@ -6,6 +6,7 @@
 //!
 //! Invariant: repeated passes over the same files, in any order, replace nothing.
 
+use std::hash::Hash;
 use std::time::Duration;
 
 use pando_types::InodeId;
@@ -34,8 +35,8 @@ impl Admission {
 }
 
 /// The recent misses of a cache.
-pub(crate) struct MissHistory {
-    misses: Recent<InodeId, Misses>,
+pub(crate) struct MissHistory<K = InodeId> {
+    misses: Recent<K, Misses>,
     last_hit: u64,
 }
 
@@ -46,22 +47,26 @@ struct Misses {
     before_last: u64,
 }
 
-impl Default for MissHistory {
-    fn default() -> MissHistory {
+impl<K: Hash + Eq> Default for MissHistory<K> {
+    fn default() -> MissHistory<K> {
         MissHistory { misses: Recent::new(MISSES_MAX), last_hit: 0 }
     }
 }
 
-impl MissHistory {
+impl<K: Hash + Eq> MissHistory<K> {
+    pub(crate) fn was_missed_twice(&self, key: &K) -> bool {
+        self.misses.find(key).is_some_and(|misses| misses.before_last > 0)
+    }
+
     pub(crate) fn note_hit(&mut self, now: u64) {
         self.last_hit = now;
     }
 
     /// A file replaces the entries that were not used while it was missed twice. Once is enough if
     /// the whole cache has been useless since, as after a change to another dataset.
-    pub(crate) fn note_miss(&mut self, inode: InodeId, now: u64) -> Admission {
-        let earlier = self.misses.find(&inode).unwrap_or_default();
-        self.misses.insert(inode, Misses { last: now, before_last: earlier.last });
+    pub(crate) fn note_miss(&mut self, key: K, now: u64) -> Admission {
+        let earlier = self.misses.find(&key).unwrap_or_default();
+        self.misses.insert(key, Misses { last: now, before_last: earlier.last });
         Admission { used_before: if self.last_hit < earlier.last { earlier.last } else { earlier.before_last } }
     }
 }

@@ -14,6 +14,8 @@ use pando_types::request::MountInfo;
 use pando_types::{Incarnation, input};
 
 pub(super) const NAME: &str = "INCARNATION";
+/// The folder of the pieces that a member holds for its cache group.
+pub(super) const PIECES: &str = "pieces";
 const BYTES_MAX: usize = 128;
 
 /// Tells one history of a cluster from another. The file has one line for each field.
@@ -52,7 +54,15 @@ pub(super) fn enter(folder: &Path, present: &ClusterHistory) -> io::Result<()> {
     File::open(folder)?.sync_all()
 }
 
+pub(super) fn delete_pieces(folder: &Path) -> io::Result<()> {
+    match fs::remove_dir_all(folder.join(PIECES)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
+}
+
 fn delete_copies(folder: &Path) -> io::Result<()> {
+    delete_pieces(folder)?;
     for entry in fs::read_dir(folder)? {
         let entry = entry?;
         if entry.file_type()?.is_file() && !["lock", NAME].iter().any(|kept| entry.file_name() == *kept) {

@@ -71,7 +71,7 @@ struct CacheIndex {
     /// The entries by their last use, oldest first.
     order: BTreeMap<u64, Owner>,
     uses: u64,
-    /// The disk space of all entries.
+    /// The disk space of all entries, and what is lent to a cache group.
     bytes: u64,
     parts: u64,
     misses: MissHistory,
@@ -147,7 +147,7 @@ impl DiskCache {
                     let cached = Cached::Complete { checked: Checked::Never, open: Weak::new() };
                     index.insert(content, content.disk_bytes(), cached);
                 }
-                None if name == incarnation::NAME => {}
+                None if name == incarnation::NAME || name == incarnation::PIECES => {}
                 None if name == "lock" || name.ends_with(".crc") && entry.path().with_extension("").exists() => {}
                 _ => ChecksummedFile::remove(&entry.path()),
             }
@@ -162,6 +162,39 @@ impl DiskCache {
 
     pub(crate) fn folder(&self) -> &Path {
         &self.folder
+    }
+
+    pub(crate) fn bytes_max(&self) -> u64 {
+        self.bytes_max
+    }
+
+    pub(crate) fn pieces_folder(&self) -> PathBuf {
+        self.folder.join(incarnation::PIECES)
+    }
+
+    pub(crate) fn delete_pieces(&self) -> io::Result<()> {
+        incarnation::delete_pieces(&self.folder)
+    }
+
+    /// Takes space for the pieces of a cache group. They serve all members, so copies make room.
+    pub(crate) fn lend(&self, bytes: u64) -> bool {
+        let mut index = self.lock();
+        let evicted = index.evict(bytes, self.bytes_max, Admission::ALWAYS);
+        let has_room = index.bytes + bytes <= self.bytes_max;
+        if has_room {
+            index.bytes += bytes;
+        }
+        drop(index);
+        self.delete(evicted);
+        has_room
+    }
+
+    pub(crate) fn take_back(&self, bytes: u64) {
+        self.lock().bytes -= bytes;
+    }
+
+    pub(crate) fn was_missed_twice(&self, inode: InodeId) -> bool {
+        self.lock().misses.was_missed_twice(&inode)
     }
 
     /// Whether a range of this content is cached. Opens nothing, and does not count as a use.
@@ -418,7 +451,7 @@ impl DiskCache {
 }
 
 /// Whether an open failed for lack of descriptors or memory, which says nothing about the file.
-fn is_shortage(error: &io::Error) -> bool {
+pub(crate) fn is_shortage(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(nix::libc::EMFILE | nix::libc::ENFILE | nix::libc::ENOMEM))
 }
 

@@ -84,6 +84,8 @@ pub trait CheckpointFiles {
     fn sync_own_changes(&self, directory: &Path) -> bool;
     /// Whether this client has lost bytes of a file below a directory.
     fn has_lost_files(&self, directory: &Path) -> io::Result<bool>;
+    /// As [`crate::Client::awaits_upload`].
+    fn awaits_upload(&self, path: &Path) -> io::Result<bool>;
     /// `path` is not a symbolic link.
     fn set_attribute(&self, path: &Path, name: &str, value: &[u8]) -> io::Result<()>;
     /// `None` also if it cannot be read.

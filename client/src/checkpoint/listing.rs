@@ -14,6 +14,7 @@ use super::attempts::{self, Attempt, RANKS, hidden_sibling, split_hidden};
 use super::clock::FileClock;
 use super::coordinated::{INDEX_FILE, is_data, rank_of};
 use super::files::{CheckpointFiles, SNAPSHOTS, if_present, if_visible};
+use super::uploaded::{SearchClaim, spare_last_uploaded};
 use super::{MARKER_FILE, Staged, order};
 
 /// The suffix of a checkpoint that is being deleted.
@@ -115,7 +116,13 @@ pub fn discard(files: &dyn CheckpointFiles, directory: &Path) -> io::Result<Vec<
 /// See [`super::prune`]. What cannot be deleted does not keep the rest from being deleted.
 pub fn prune(files: &dyn CheckpointFiles, directory: &Path, keep: usize) -> io::Result<Vec<PathBuf>> {
     let (published, staged) = list(files, directory)?;
-    let old = all_but_latest(files, directory, published, keep)?;
+    let (run, mut old) = all_but_latest(files, directory, published, keep)?;
+    if keep > 0 && !old.is_empty() && files.awaits_upload(directory)? {
+        match SearchClaim::take(files, directory)? {
+            Some(_claim) => spare_last_uploaded(files, &run, &mut old)?,
+            None => old.clear(),
+        }
+    }
     let latest_old_start = old.iter().find_map(|checkpoint| checkpoint.start(files));
     let mut result = Ok(());
     for staged in &staged {
@@ -182,18 +189,21 @@ fn has_lost_its_name(files: &dyn CheckpointFiles, staged: &Staged) -> io::Result
 /// See [`super::prunable`].
 pub(super) fn prunable(files: &dyn CheckpointFiles, directory: &Path, keep: usize) -> io::Result<Vec<PathBuf>> {
     let (published, staged) = list(files, directory)?;
-    let old = all_but_latest(files, directory, published, keep)?;
+    let (run, mut old) = all_but_latest(files, directory, published, keep)?;
+    if keep > 0 && !old.is_empty() && files.awaits_upload(directory)? {
+        spare_last_uploaded(files, &run, &mut old)?;
+    }
     let latest_old_start = old.iter().find_map(|checkpoint| checkpoint.start(files));
     Ok(without_new_saves(old, &staged, latest_old_start).into_iter().map(|checkpoint| checkpoint.path).collect())
 }
 
-/// `published` has the latest first.
+/// Returns the paths of all checkpoints that count, and the old ones. Lists have the latest first.
 fn all_but_latest(
     files: &dyn CheckpointFiles,
     directory: &Path,
     mut published: Vec<ListedCheckpoint>,
     keep: usize,
-) -> io::Result<Vec<ListedCheckpoint>> {
+) -> io::Result<(Vec<PathBuf>, Vec<ListedCheckpoint>)> {
     // The age of a checkpoint dated in the future is unknown, and so is the state of one that
     // another writer has saved. They are neither counted nor deleted.
     let horizon = FileClock::read(files, directory).horizon();
@@ -221,7 +231,9 @@ fn all_but_latest(
             old.push(checkpoint.clone());
         }
     }
-    Ok(old)
+    // An unfinished copy must not pass for the last whole checkpoint.
+    run.retain(|(_, is_original)| *is_original || newer_originals == 0);
+    Ok((run.into_iter().map(|(checkpoint, _)| checkpoint.path).collect(), old))
 }
 
 /// Removes the marker last, because a later call only deletes directories that have it.

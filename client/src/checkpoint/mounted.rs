@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use pando_types::FsError;
-use pando_types::pando_attributes::{PandoAttribute, REMOVE_TREE, SYNCED, TIME};
+use pando_types::pando_attributes::{PandoAttribute, REMOVE_TREE, SYNCED, TIME, UPLOADING};
 use rustix::fs::{
     Access, AtFlags, CWD, Dir, FileType, Mode, OFlags, StatxFlags, XattrFlags, accessat, getxattr, lsetxattr, openat,
     statx, unlinkat,
@@ -46,8 +46,13 @@ impl MountedFiles<'_> {
 
     /// `None` on other file systems and on older mounts, which do not have the attribute.
     fn lost_files(&self, directory: &Path) -> io::Result<Option<bool>> {
+        self.is_nonzero(directory, PandoAttribute::Lost.name())
+    }
+
+    /// `None` if the file system does not have the attribute.
+    fn is_nonzero(&self, path: &Path, name: &str) -> io::Result<Option<bool>> {
         let mut count = [0; ATTRIBUTE_BYTES_MAX];
-        match self.call(directory, |path| getxattr(path, PandoAttribute::Lost.name(), &mut count[..])) {
+        match self.call(path, |path| getxattr(path, name, &mut count[..])) {
             Ok(length) => Ok(Some(count[..length] != *b"0")),
             Err(error) if matches!(Errno::from_io_error(&error), Some(Errno::OPNOTSUPP | Errno::NODATA)) => Ok(None),
             Err(error) => Err(error),
@@ -164,6 +169,10 @@ impl CheckpointFiles for MountedFiles<'_> {
 
     fn has_lost_files(&self, directory: &Path) -> io::Result<bool> {
         Ok(self.lost_files(directory)? == Some(true))
+    }
+
+    fn awaits_upload(&self, path: &Path) -> io::Result<bool> {
+        Ok(self.is_nonzero(path, UPLOADING)? == Some(true))
     }
 
     fn set_attribute(&self, path: &Path, name: &str, value: &[u8]) -> io::Result<()> {

@@ -246,13 +246,20 @@ impl Files {
         spare.map_or(u64::MAX, |bytes| bytes >> 20 << 20)
     }
 
+    /// What a fetch pays in advance. A hit in a cache group is free, so there it pays afterwards.
+    pub(super) fn prepaid_bytes(&self, bytes: u64) -> u64 {
+        if self.segments.group().is_some() { 0 } else { bytes }
+    }
+
     /// Waits until bytes of a file may be fetched from a segment. Returns the paying account.
     pub(super) async fn pay_read(&self, inode: InodeId, segment: SegmentId, bytes: u64) -> Option<Arc<ProjectAccount>> {
         if !self.metadata.has_projects() || self.segments.disk(segment).is_some() {
             return None;
         }
         let account = self.account(inode).await?;
-        account.reads.pay(&*self.metadata, bytes).await;
+        if bytes > 0 {
+            account.reads.pay(&*self.metadata, bytes).await;
+        }
         Some(account)
     }
 

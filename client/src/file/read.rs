@@ -36,6 +36,7 @@ use crate::file::open_file::OpenFile;
 use crate::file::read::ahead::ends_extent;
 use crate::file::read::chunks::ChunkKind;
 use crate::file::state::{ByteSource, FileState, MissingPage};
+use crate::group::read::{FetchedBlocks, SegmentRead};
 use crate::memory::budget::Purpose;
 
 /// How long a read waits for memory.
@@ -341,15 +342,19 @@ impl Files {
             self.count_local_hit();
             return Ok(bytes);
         }
-        let account = self.pay_read(file.inode, segment, part.length).await;
+        let paid = self.prepaid_bytes(part.length);
+        let account = self.pay_read(file.inode, segment, paid).await;
         match self.read_logged(file.inode, part).await.map_err(ReadError::Other)? {
-            LoggedBytes::Found(bytes) => return Ok(bytes),
+            LoggedBytes::Found(bytes) => {
+                self.pay_surplus(account, part.length - paid).await;
+                return Ok(bytes);
+            }
             LoggedBytes::Moved => return Err(ReadError::Moved),
             LoggedBytes::Stored => {}
         }
-        let fetched = self.fetch_blocks(file, part).await;
-        let (start, bytes) = fetched.map_err(|error| self.read_error(file, error))?;
-        self.pay_surplus(account, (bytes.len() as u64).saturating_sub(part.length)).await;
+        let fetched = self.fetch_blocks(file, part, since.is_some()).await;
+        let FetchedBlocks { start, bytes, store_bytes } = fetched.map_err(|error| self.read_error(file, error))?;
+        self.pay_surplus(account, store_bytes.saturating_sub(paid)).await;
         if file.keeps_blocks {
             self.chunks.keep_spare(segment, start, bytes.clone());
         }
@@ -361,25 +366,31 @@ impl Files {
 
     /// Fetches the checksum blocks around a range. If the range is only a part of one block, the
     /// block is cached for the next read, or for the next small file.
-    async fn fetch_blocks(&self, file: &OpenFile, part: Extent) -> Result<(u64, Bytes), SegmentError> {
+    async fn fetch_blocks(
+        &self,
+        file: &OpenFile,
+        part: Extent,
+        is_direct: bool,
+    ) -> Result<FetchedBlocks, SegmentError> {
         let segment = part.segment;
         let range = part.segment_offset..part.segment_offset + part.length;
+        let read = SegmentRead { segment, range: range.clone(), is_near_end: false, is_direct };
         // A whole extent at the start of a segment that is not known yet is mostly alone there.
         if range.start == 0 && self.segments.block(segment, 0).is_none() && file.with(|state| ends_extent(state, part))
         {
-            let bytes = self.segments.read_to_end(segment, range.clone()).await?;
-            if bytes.len() as u64 >= range.end {
-                return Ok((0, bytes));
+            let fetched = self.segments.fetch(SegmentRead { is_near_end: true, ..read.clone() }).await?;
+            if fetched.bytes.len() as u64 >= range.end {
+                return Ok(fetched);
             }
         }
         let block = self.segments.block(segment, range.start).filter(|block| *block != range && block.end >= range.end);
         let begin = |block: &Range<u64>| self.chunks.begin_spare(segment, block.start, block.end - block.start);
         let Some((block, fetching)) = block.and_then(|block| begin(&block).map(|fetching| (block, fetching))) else {
-            return self.segments.read_around(segment, range).await;
+            return self.segments.fetch(read).await;
         };
-        let fetched = self.segments.read(segment, block.clone()).await;
-        fetching.finish(fetched.clone());
-        Ok((block.start, fetched?))
+        let fetched = self.segments.fetch(read).await;
+        fetching.finish(fetched.as_ref().map(|fetched| fetched.slice(block)).map_err(Clone::clone));
+        fetched
     }
 
     fn read_error(&self, file: &OpenFile, error: SegmentError) -> ReadError {

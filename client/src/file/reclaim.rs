@@ -26,9 +26,15 @@ pub(super) async fn follow_pressure(files: Weak<Files>, bytes: u64, sample_log: 
     let on_sample = |signals, level: Level| {
         let files = files.upgrade()?;
         *files.lock_signals() = signals;
-        let limit = level.buffer_bytes(bytes, files.floor_bytes(bytes));
-        if files.pressure.send_if_modified(|current| std::mem::replace(current, level) != level) {
-            tracing::info!(?level, ?signals, "the host's memory: buffers may take {} MiB", limit >> 20);
+        let floor = files.floor_bytes(bytes);
+        let total = level.buffer_bytes(bytes, floor);
+        let group = files.segments.group();
+        let limit = floor.max(total.saturating_sub(group.map_or(0, |group| group.share_buffers(level, total))));
+        let is_new_level = files.pressure.send_if_modified(|current| std::mem::replace(current, level) != level);
+        if is_new_level {
+            tracing::info!(?level, ?signals, "the host's memory: buffers may take {} MiB", total >> 20);
+        }
+        if is_new_level || (group.is_some() && limit != files.budget.limit()) {
             files.budget.set_limit(limit, limit / READ_RESERVE);
             files.chunks.set_share(chunk_share(limit));
         }

@@ -1,21 +1,23 @@
-//! Reads and writes segments wherever they are: on this machine's staging disk, in the store, or
-//! in the bucket that they were imported from.
+//! Reads and writes segments wherever they are: on a staging disk, in a cache group, in the store,
+//! or in the bucket that they were imported from.
 //!
 //! Not here: the staging disk itself (`segments/staging.rs`).
 
 mod foreign;
+mod grouped;
 pub(crate) mod staging;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 use std::path::Path;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use pando_segments::{SegmentError, Store};
-use pando_types::{FsError, InodeId, SegmentId, SessionId};
+use pando_types::limits::CHECKSUM_BLOCK_BYTES;
+use pando_types::{Attr, FileKind, FsError, InodeId, SegmentId, SessionId};
 use tokio::sync::mpsc;
 
 use crate::cache::recent::Recent;
@@ -23,9 +25,11 @@ use crate::file::metrics::{Traffic, count};
 use crate::file::segments::foreign::ForeignSegments;
 use crate::file::segments::staging::StagingArea;
 use crate::file::{Files, Metadata};
+use crate::group::CacheGroup;
+use crate::group::read::{FetchedBlocks, SegmentRead};
 
 /// The limit of concurrent checks whether the segments of a file are stored.
-const CHECKS_PARALLEL_MAX: usize = 8;
+const CHECKS_PARALLEL_MAX: usize = 32;
 /// How many segments are remembered as stored. The files of one tree often share segments.
 const STORED_REMEMBERED: usize = 4096;
 /// How often to check for a segment that a network file system may not show yet.
@@ -57,6 +61,7 @@ pub(crate) struct Segments {
     pub(crate) store: Store,
     pub(crate) staging: Option<Arc<StagingArea>>,
     pub(crate) traffic: Arc<Traffic>,
+    group: Arc<OnceLock<grouped::Membership>>,
     foreign: Arc<ForeignSegments>,
     stored: Arc<Recent<SegmentId, ()>>,
     lost: Arc<Recent<SessionId, Instant>>,
@@ -73,6 +78,7 @@ impl Segments {
             store,
             staging,
             traffic,
+            group: Arc::default(),
             foreign: Arc::new(ForeignSegments::new(metadata)),
             stored: Arc::new(Recent::new(STORED_REMEMBERED)),
             lost: Arc::new(Recent::new(LOST_REMEMBERED)),
@@ -103,55 +109,71 @@ impl Segments {
         Ok(())
     }
 
-    /// As [`Store::read`].
-    pub(crate) async fn read(&self, id: SegmentId, range: Range<u64>) -> Result<Bytes, SegmentError> {
+    pub(crate) fn group(&self) -> Option<&Arc<CacheGroup>> {
+        self.group.get().map(|membership| &membership.group)
+    }
+
+    pub(super) fn holds_pieces(&self) -> bool {
+        self.group().is_some_and(|group| !group.config.is_take_only)
+    }
+
+    /// As [`Store::read`], without caches.
+    pub(crate) async fn read(&self, segment: SegmentId, range: Range<u64>) -> Result<Bytes, SegmentError> {
         if range.is_empty() {
             return Ok(Bytes::new());
         }
-        let (start, bytes) = self.read_around(id, range.clone()).await?;
-        Ok(bytes.slice((range.start - start) as usize..(range.end - start) as usize))
+        let read = SegmentRead { segment, range: range.clone(), is_near_end: false, is_direct: true };
+        Ok(self.fetch(read).await?.slice(range))
     }
 
-    /// As [`Store::read_around`].
-    pub(crate) async fn read_around(&self, id: SegmentId, range: Range<u64>) -> Result<(u64, Bytes), SegmentError> {
-        if let Some(disk) = self.disk(id) {
-            match disk.read_around(id, range.clone()).await {
+    /// As [`Store::read_around`] or [`Store::read_to_end`].
+    pub(crate) async fn fetch(&self, read: SegmentRead) -> Result<FetchedBlocks, SegmentError> {
+        let group = self.group();
+        if let Some(disk) = self.disk(read.segment) {
+            match read_blocks(disk, &read).await {
+                Ok((start, bytes)) => return Ok(FetchedBlocks { start, bytes, store_bytes: 0 }),
                 // The segment has moved to the store meanwhile.
                 Err(SegmentError::Missing { .. }) => {}
-                done => return done,
+                // Another member may have a copy.
+                Err(_) if group.is_some() => {}
+                Err(error) => return Err(error),
             }
         }
-        let found = match id.is_foreign() {
-            true => Box::pin(self.foreign.read_around(id, range)).await?,
-            false => self.store.read_around(id, range).await?,
+        if let Some(group) = group
+            && let Some(found) = group.read(&read).await
+        {
+            return Ok(found);
+        }
+        let (start, bytes) = self.fetch_stored(&read).await?;
+        group.iter().for_each(|group| group.count_fallback(bytes.len()));
+        Ok(FetchedBlocks { start, store_bytes: bytes.len() as u64, bytes })
+    }
+
+    async fn fetch_stored(&self, read: &SegmentRead) -> Result<(u64, Bytes), SegmentError> {
+        let found = if read.segment.is_foreign() {
+            Box::pin(self.foreign.read_around(read.segment, read.range.clone())).await?
+        } else {
+            read_blocks(&self.store, read).await?
         };
         count(&self.traffic.fetched, found.1.len());
         Ok(found)
     }
 
-    /// Reads from the start of a block up to the end of the range or of the data, which is probably
-    /// near; see [`Store::read_to_end`].
-    pub(crate) async fn read_to_end(&self, id: SegmentId, range: Range<u64>) -> Result<Bytes, SegmentError> {
-        if id.is_foreign() {
-            return Ok(self.read_around(id, range).await?.1);
-        }
-        if let Some(disk) = self.disk(id) {
-            match disk.read_to_end(id, range.clone()).await {
-                Err(SegmentError::Missing { .. }) => {}
-                done => return Ok(done?.1),
-            }
-        }
-        let (_, bytes) = self.store.read_to_end(id, range).await?;
-        count(&self.traffic.fetched, bytes.len());
-        Ok(bytes)
+    /// As [`Store::known_length`].
+    pub(crate) fn known_length(&self, id: SegmentId) -> Option<u64> {
+        let own = if id.is_foreign() {
+            self.foreign.known_length(id)
+        } else {
+            self.disk(id).unwrap_or(&self.store).known_length(id)
+        };
+        own.or_else(|| self.group()?.known_length(id))
     }
 
     /// As [`Store::block`].
     pub(crate) fn block(&self, id: SegmentId, at: u64) -> Option<Range<u64>> {
-        match id.is_foreign() {
-            true => self.foreign.block(id, at),
-            false => self.disk(id).unwrap_or(&self.store).block(id, at),
-        }
+        let length = self.known_length(id)?;
+        let start = at - at % CHECKSUM_BLOCK_BYTES as u64;
+        (at < length).then(|| start..length.min(start + CHECKSUM_BLOCK_BYTES as u64))
     }
 
     /// As [`Store::delete`].
@@ -216,6 +238,14 @@ impl Segments {
     }
 }
 
+async fn read_blocks(store: &Store, read: &SegmentRead) -> Result<(u64, Bytes), SegmentError> {
+    if read.is_near_end {
+        store.read_to_end(read.segment, read.range.clone()).await
+    } else {
+        store.read_around(read.segment, read.range.clone()).await
+    }
+}
+
 impl Files {
     /// See [`crate::Client::staging_folder`].
     pub(crate) fn staging_folder(&self) -> Option<&Path> {
@@ -242,6 +272,32 @@ impl Files {
             match page.extents.last().filter(|_| page.more) {
                 Some(last) => at = last.end(),
                 None => return Ok(sum),
+            }
+        }
+    }
+
+    /// See [`crate::Client::awaits_upload`].
+    pub(crate) async fn awaits_upload(&self, attr: &Attr) -> Result<bool, FsError> {
+        // Without shard 0, any session may be one of them.
+        let sessions = tokio::select! {
+            staged = self.metadata.staged() => Some(HashSet::<_>::from_iter(staged?.into_iter().map(|(session, _)| session))),
+            () = self.metadata.staging_outage() => None,
+        };
+        if attr.kind != FileKind::File {
+            return Ok(attr.kind == FileKind::Directory && sessions.is_none_or(|sessions| !sessions.is_empty()));
+        }
+        let mut at = 0;
+        loop {
+            let page = self.metadata.content(attr.inode, at).await?;
+            let mut segments = HashSet::<_>::from_iter(page.extents.iter().map(|extent| extent.segment));
+            segments.retain(|id| sessions.as_ref().is_none_or(|sessions| sessions.contains(&id.session)));
+            let checks = stream::iter(segments).map(|id| self.segments.is_stored(id));
+            if !checks.buffer_unordered(CHECKS_PARALLEL_MAX).try_all(std::future::ready).await? {
+                return Ok(true);
+            }
+            match page.extents.last() {
+                Some(last) if page.more => at = last.end(),
+                _ => return Ok(false),
             }
         }
     }

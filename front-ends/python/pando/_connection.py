@@ -30,6 +30,7 @@ def connect(
     tls: PathName | None = None,
     tenant: str | None = None,
     memory_max: int | None = None,
+    cache_group: str | None = None,
 ) -> "Connection":
     """Connects to Pando.
 
@@ -41,7 +42,8 @@ def connect(
     process.
 
     Only such a client takes the other arguments: the directory of its certificates (default:
-    `PANDO_TLS`), its tenant, and its memory for file data in bytes (default: 512 MiB).
+    `PANDO_TLS`), its tenant, its memory for file data in bytes (default: 512 MiB), and the cache
+    group that it reads from (default: `PANDO_CACHE_GROUP`).
     """
     if target is None:
         target = os.environ.get(_mounts.TARGET_VARIABLE) or _mounts.default_mount()
@@ -49,6 +51,8 @@ def connect(
     if isinstance(target, os.PathLike) or text.startswith(("/", ".")):
         if (tls, tenant, memory_max) != (None, None, None):
             raise ValueError("a mount has its own tls, tenant and memory_max; leave them out")
+        if cache_group is not None:
+            raise ValueError("a mount has its own cache group; leave cache_group out")
         return Connection(Settings(os.path.realpath(text), None, None, None))
     for address in text.partition("/")[0].strip(", ").split(","):
         if not address.strip().rpartition(":")[2].isdigit() or ":" not in address:
@@ -59,7 +63,8 @@ def connect(
     tls = os.environ.get("PANDO_TLS") if tls is None else tls
     folder = os.path.abspath(os.fsdecode(tls)) if tls else None
     limit = None if memory_max is None else checked_offset("memory_max", memory_max)
-    return Connection(Settings(text.strip(), folder, tenant, limit))
+    group = os.environ.get("PANDO_CACHE_GROUP") if cache_group is None else cache_group
+    return Connection(Settings(text.strip(), folder, tenant, limit, cache_group=group))
 
 
 class Connection:

@@ -27,6 +27,7 @@ class Settings(NamedTuple):
     memory_max: int | None
     # The mount point above the target, once a link has found it.
     point: str | None = None
+    cache_group: str | None = None
 
 
 def _fields(found: os.stat_result) -> tuple[int, ...]:
@@ -168,6 +169,12 @@ class ClusterLink:
         self.calls = _native.session_class()(
             address, f"/{directory}", settings.tls, settings.tenant, settings.memory_max, _umask()
         )
+        if settings.cache_group:
+            remote = os.environ.get("PANDO_CACHE_ALLOW_REMOTE", "").strip().lower()
+            rack = os.environ.get("PANDO_RACK")
+            self.calls.join_cache_group(
+                settings.cache_group, rack, remote in ("1", "true", "yes", "on")
+            )
         self.batches = self.calls.batches()
         self.checkpoints = self.calls.checkpoints()
         # The files that are still open at the exit get their buffered bytes stored.

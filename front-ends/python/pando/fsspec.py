@@ -41,11 +41,14 @@ class PandoFileSystem(AbstractFileSystem):
         tls: PathName | None = None,
         tenant: str | None = None,
         memory_max: int | None = None,
+        cache_group: str | None = None,
         auto_mkdir: bool = True,
         **options: Any,
     ) -> None:
         super().__init__(**options)
-        self.connection = connect(target, tls=tls, tenant=tenant, memory_max=memory_max)
+        self.connection = connect(
+            target, tls=tls, tenant=tenant, memory_max=memory_max, cache_group=cache_group
+        )
         self.auto_mkdir = auto_mkdir
 
     def __reduce__(self) -> tuple[Any, ...]:

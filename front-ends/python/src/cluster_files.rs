@@ -123,6 +123,11 @@ impl CheckpointFiles for ClusterFiles<'_> {
         Ok(self.wait(self.transport.client.count_lost_files(inode))? > 0)
     }
 
+    fn awaits_upload(&self, path: &Path) -> io::Result<bool> {
+        let inode = self.wait(self.paths().stat(path))?.inode;
+        self.wait(self.transport.client.awaits_upload(inode))
+    }
+
     fn set_attribute(&self, path: &Path, name: &str, value: &[u8]) -> io::Result<()> {
         self.wait(self.paths().setxattr(path, name.as_bytes(), value, XattrMode::Any))
     }

@@ -10,7 +10,7 @@ use nix::unistd::{getegid, geteuid, getgroups};
 use pando_client::checkpoint::files::CheckpointFiles;
 use pando_client::path::{OpenOptions, PathClient, PathFile, RenameMode, SetTime, User};
 use pando_client::protection::FILE_MODE;
-use pando_client::{Client, ClientConfig, Errno, FsError, InodeId, TenantName, Tls, TlsFiles};
+use pando_client::{CacheGroupConfig, Client, ClientConfig, Errno, FsError, InodeId, TenantName, Tls, TlsFiles};
 use pando_mount_socket::FileStatus;
 use pando_types::Attr;
 use pyo3::exceptions::PyValueError;
@@ -87,6 +87,15 @@ impl ClusterSession {
         let client = wait(py, &runtime, Client::connect_as(address, config, tenant))?;
         let paths = wait(py, &runtime, below(&client, &directory, user))?.with_umask(umask);
         Ok(ClusterSession { transport: Arc::new(ClusterTransport { client, paths, runtime }) })
+    }
+
+    /// Only reads from the group: this process may end or fork at any moment.
+    fn join_cache_group(&self, py: Python<'_>, name: &str, rack: Option<String>, allow_remote: bool) -> PyResult<()> {
+        let mut config = CacheGroupConfig::new(name.parse().map_err(PyValueError::new_err)?);
+        config.is_take_only = true;
+        config.rack = rack;
+        config.allow_remote = allow_remote;
+        wait(py, &self.transport.runtime, self.transport.client.join_cache_group(config))
     }
 
     fn batches(&self) -> Batches {

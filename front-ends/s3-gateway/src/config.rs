@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use pando_client::ClientConfig;
+use pando_client::{CacheGroupConfig, ClientConfig};
 
 /// The time that AWS recommends for ending incomplete uploads.
 const UPLOAD_EXPIRY: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -33,6 +33,8 @@ pub struct GatewayConfig {
     pub cors_origins: Vec<String>,
     /// The file that gets a line for each request.
     pub access_log: Option<PathBuf>,
+    /// Each tenant's client reads from that tenant's group of this name.
+    pub cache_group: Option<CacheGroupConfig>,
 }
 
 impl GatewayConfig {
@@ -52,6 +54,7 @@ impl GatewayConfig {
             upload_expiry,
             cors_origins: Vec::new(),
             access_log: None,
+            cache_group: None,
         }
     }
 }

@@ -54,6 +54,11 @@ impl TenantClients {
         let connected =
             UserClient::connect(&self.config.meta, config, tenant.clone(), record_name(), self.tasks.clone());
         let client = connected.await?;
+        if let Some(group) = self.config.cache_group.clone()
+            && let Err(error) = client.join_cache_group(group).await
+        {
+            tracing::warn!(%error, "the gateway reads from the store");
+        }
         let kept = TenantClient { client: client.clone(), memory_bytes, used: Instant::now() };
         self.clients.lock().insert(tenant.clone(), kept);
         Ok(client)

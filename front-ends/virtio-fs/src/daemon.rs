@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use nix::sys::socket::Shutdown;
-use pando_client::{Client, ClientConfig, TenantName};
+use pando_client::{CacheGroupConfig, Client, ClientConfig, TenantName};
 use pando_client_fuse::{GuestOptions, GuestSession};
 use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
@@ -34,6 +34,7 @@ pub struct DaemonOptions {
     pub address: String,
     /// The client's settings.
     pub client: ClientConfig,
+    pub cache_group: Option<CacheGroupConfig>,
     /// The tenant that the device is confined to.
     pub tenant: Option<TenantName>,
     /// What the guest sees.
@@ -140,6 +141,9 @@ async fn open_session(options: &DaemonOptions) -> Result<ClientSession, VirtioEr
     let client = connected.map_err(|error| VirtioError::Cluster(error.detail))?;
     let opened = async {
         let cluster = client.cluster_id().await.map_err(|error| VirtioError::Cluster(error.detail))?;
+        if let Some(group) = options.cache_group.clone() {
+            client.join_cache_group(group).await.map_err(|error| VirtioError::Cluster(error.detail))?;
+        }
         let guest = GuestSession::open(client.clone(), &options.guest).await?;
         Ok(ClientSession { client: client.clone(), tree: format!("{cluster}/{}", guest.root()), guest })
     };

@@ -10,6 +10,7 @@ mod access;
 mod admin;
 mod bandwidth;
 mod batches;
+mod cache_group;
 pub mod checks;
 pub mod clone;
 mod copies;

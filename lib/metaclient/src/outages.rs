@@ -76,6 +76,7 @@ fn is_background(request: &Request) -> bool {
             FileRequest::KeepAlive(_)
                 | FileRequest::PollRecalls(_)
                 | FileRequest::TakeBandwidth(_)
+                | FileRequest::PollCacheGroup(_)
                 | FileRequest::CloseSession(_)
         )
     )

@@ -11,6 +11,7 @@ mod frame;
 mod handler;
 mod hello;
 mod local;
+pub mod member_link;
 mod pool;
 mod server;
 mod socket_owner;

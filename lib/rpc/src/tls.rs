@@ -1,13 +1,14 @@
 //! Mutual TLS: identifies the peer of a connection and protects the traffic.
 //!
 //! Both sides present a certificate of the cluster's CA. A DNS name in the certificate is the role:
-//! `node.pando`, `admin.pando` or `client.pando`. The connecting side accepts only a `node.pando`.
+//! `node.pando`, `admin.pando` or `client.pando`. Only a `node.pando` is accepted as a server.
 //! Host names and addresses are not checked, because nodes move and are all equally trusted.
 //! Not here: creating certificates (`pando cert`), and the role that a request needs (server.rs).
 //! Invariants: only TLS 1.3 is used. No session is resumed, so every connection is checked. No
 //! error or log line contains a part of a key.
 
 pub(crate) mod holder;
+mod member_verifier;
 pub(crate) mod validity;
 
 use std::fs::File;
@@ -139,6 +140,7 @@ struct Loaded {
 #[derive(Clone)]
 struct RustlsConfig {
     connect: TlsConnector,
+    connect_to_member: TlsConnector,
     accept: TlsAcceptor,
     holder: Option<CertificateHolder>,
     valid_until: Option<SystemTime>,
@@ -164,6 +166,11 @@ impl Tls {
     /// The client side of a handshake. It accepts only a node of the same CA.
     pub(crate) async fn connect(&self, stream: TcpStream) -> io::Result<client::TlsStream<TcpStream>> {
         self.config().connect.connect(server_name(Role::Node), stream).await
+    }
+
+    /// Like [`Tls::connect`], and accepts any certificate of the same CA.
+    pub(crate) async fn connect_to_member(&self, stream: TcpStream) -> io::Result<client::TlsStream<TcpStream>> {
+        self.config().connect_to_member.connect(server_name(Role::Client), stream).await
     }
 
     /// The server side of a handshake. It accepts any certificate of the same CA, and returns its
@@ -211,7 +218,7 @@ fn load(files: &TlsFiles) -> Result<RustlsConfig, TlsError> {
         |e: rustls::Error| unusable(&files.key, format!("it does not go with {} ({e})", files.cert.display()));
 
     let accept = ServerConfig::builder_with_provider(provider.clone()).with_protocol_versions(&[&TLS13]);
-    let accept = accept.expect("the provider has TLS 1.3").with_client_cert_verifier(verifier);
+    let accept = accept.expect("the provider has TLS 1.3").with_client_cert_verifier(verifier.clone());
     let mut accept = accept.with_single_cert(chain.clone(), key.clone_key()).map_err(not_ours)?;
     accept.session_storage = Arc::new(NoServerSessionStorage {});
     accept.send_tls13_tickets = 0;
@@ -221,7 +228,15 @@ fn load(files: &TlsFiles) -> Result<RustlsConfig, TlsError> {
     let mut connect = connect.with_client_auth_cert(chain, key).map_err(not_ours)?;
     connect.resumption = Resumption::disabled();
     connect.enable_sni = false;
-    Ok(RustlsConfig { connect: Arc::new(connect).into(), accept: Arc::new(accept).into(), holder, valid_until })
+    let mut to_member = connect.clone();
+    to_member.dangerous().set_certificate_verifier(Arc::new(member_verifier::MemberVerifier(verifier)));
+    Ok(RustlsConfig {
+        connect: Arc::new(connect).into(),
+        connect_to_member: Arc::new(to_member).into(),
+        accept: Arc::new(accept).into(),
+        holder,
+        valid_until,
+    })
 }
 
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {

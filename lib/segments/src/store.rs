@@ -54,6 +54,7 @@ use pando_types::SegmentId;
 use pando_types::request::MountInfo;
 
 use self::bucket::Bucket;
+pub use self::chunk_buffer::ReadBuffer;
 pub use self::environment::Environment;
 pub use self::garbage::DeletedSegments;
 pub use self::local::Disk;

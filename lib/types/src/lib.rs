@@ -9,6 +9,7 @@ pub mod acl;
 pub mod attr;
 pub mod backup;
 pub mod backup_settings;
+pub mod cache_group;
 pub mod caller;
 pub mod codec;
 pub mod command;

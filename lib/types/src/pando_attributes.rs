@@ -27,6 +27,54 @@ pub const SYNCED: &str = "pando.synced";
 pub const TIME: &str = "pando.time";
 /// A sentence if calls on the mount wait for a shard that is down, and otherwise empty.
 pub const OUTAGE: &str = "system.pando.outage";
+/// The name of the mount's cache group. Absent if it has none.
+pub const CACHE_GROUP: &str = "pando.cache_group";
+/// `1` if a staging folder has yet to upload bytes of this file, or else `0`. On a directory: bytes
+/// of any file in the file system.
+pub const UPLOADING: &str = "pando.uploading";
+
+/// Reading `pando.warm.OFFSET.RUNNING_MS[.PIN_SECONDS]` of an open file warms a part of it in the
+/// cache group. See [`crate::cache_group::message::WarmOptions`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct GroupWarmStep {
+    pub offset: u64,
+    pub running_ms: u64,
+    pub pin_seconds: Option<u32>,
+}
+
+impl GroupWarmStep {
+    pub fn name(self) -> String {
+        let pin = self.pin_seconds.map(|seconds| format!(".{seconds}")).unwrap_or_default();
+        format!("{WARM}.{}.{}{pin}", self.offset, self.running_ms)
+    }
+
+    pub fn from_name(name: &[u8]) -> Option<GroupWarmStep> {
+        let mut fields = str::from_utf8(name.strip_prefix(WARM.as_bytes())?).ok()?.strip_prefix('.')?.splitn(3, '.');
+        let offset = fields.next()?.parse().ok()?;
+        let running_ms = fields.next()?.parse().ok()?;
+        Some(GroupWarmStep { offset, running_ms, pin_seconds: fields.next().map(str::parse).transpose().ok()? })
+    }
+}
+
+/// The value of a [`GroupWarmStep`]: `END UNHELD_BYTES`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct GroupWarmResult {
+    /// The offset of the next step.
+    pub end: u64,
+    /// The bytes for which no member had room.
+    pub unheld_bytes: u64,
+}
+
+impl GroupWarmResult {
+    pub fn value(self) -> Vec<u8> {
+        format!("{} {}", self.end, self.unheld_bytes).into_bytes()
+    }
+
+    pub fn parse(value: &[u8]) -> Option<GroupWarmResult> {
+        let (end, unheld_bytes) = str::from_utf8(value).ok()?.split_once(' ')?;
+        Some(GroupWarmResult { end: end.parse().ok()?, unheld_bytes: unheld_bytes.parse().ok()? })
+    }
+}
 
 /// An extended attribute that a mount computes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -7,7 +7,7 @@ use std::io;
 use std::path::Path;
 
 use pando_types::pando_attributes::{
-    FileOrigin, PandoAttribute, RootUid, SnapshotCreated, StagedBytes, VALUE_BYTES_MAX,
+    FileOrigin, GroupWarmResult, GroupWarmStep, PandoAttribute, RootUid, SnapshotCreated, StagedBytes, VALUE_BYTES_MAX,
 };
 use rustix::fs::{fgetxattr, getxattr};
 use rustix::io::Errno;
@@ -38,6 +38,12 @@ pub(crate) fn staged(file: &File) -> io::Result<StagedBytes> {
     let mut value = [0; NUMBERS_BYTES_MAX];
     let length = fgetxattr(file, PandoAttribute::Staged.name(), &mut value)?;
     StagedBytes::parse(&value[..length]).map_err(io::Error::other)
+}
+
+pub(crate) fn warm_in_group(file: &File, step: GroupWarmStep) -> io::Result<GroupWarmResult> {
+    let mut value = [0; NUMBERS_BYTES_MAX];
+    let length = fgetxattr(file, step.name(), &mut value)?;
+    GroupWarmResult::parse(&value[..length]).ok_or_else(|| io::ErrorKind::InvalidData.into())
 }
 
 pub(crate) fn created(snapshot: &Path) -> io::Result<SnapshotCreated> {

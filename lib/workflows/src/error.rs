@@ -32,6 +32,8 @@ pub enum WorkflowError {
 
     #[error("{0} is not in a mount of Pando; mount it first")]
     NotInMount(PathBuf),
+    #[error("the mount of {0} is in no cache group; mount it with --cache-group, or leave --group out")]
+    NoCacheGroup(PathBuf),
     #[error("{path} is not in the mount {mount}; copy it there with `cp`")]
     OtherMount { path: PathBuf, mount: PathBuf },
     #[error("{0} is in a read-only mount; use a writable one")]

@@ -1,19 +1,21 @@
 //! Reads files before a job needs them.
 //!
-//! The data stays in the mount's local cache, if it has one, and in the kernel's page cache.
+//! The data stays in the mount's local cache, if it has one, and in the kernel's page cache. Or it
+//! goes to the members of the mount's cache group.
 
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
+use std::time::Instant;
 
-use pando_types::pando_attributes::WARM;
+use pando_types::pando_attributes::{CACHE_GROUP, GroupWarmStep, WARM};
 use parking_lot::Mutex;
 use rustix::fs::fgetxattr;
 
 use crate::attributes;
-use crate::error::{PathContext, Result};
+use crate::error::{PathContext, Result, WorkflowError};
 use crate::file_walk::{FileCounts, FileWalk, OnWalkEvent, VisitPath, WalkWorker, open, search_tree};
 use crate::limits::LIST_LINE_BYTES_MAX;
 use crate::mount_path::{canonicalize_parent, must_be_mounted};
@@ -31,7 +33,6 @@ pub enum WarmSelection<'a> {
 /// Reads the selected files below `top`, `threads` of them in parallel.
 pub fn warm(top: &Path, selection: WarmSelection, threads: usize, on_event: OnWalkEvent) -> Result<FileCounts> {
     must_be_mounted(top)?;
-    let skip_missing = matches!(selection, WarmSelection::Tree);
     let has_local_cache = attributes::read(top, WARM).is_ok();
     let warm_file = |worker: &mut WalkWorker, path: &Path| {
         let file = open(path, 0)?;
@@ -41,6 +42,57 @@ pub fn warm(top: &Path, selection: WarmSelection, threads: usize, on_event: OnWa
         }
         worker.read_all(file)
     };
+    walk(top, selection, threads, on_event, &warm_file)
+}
+
+/// Like [`warm`], but the owners in the cache group fetch the bytes. A pin of 0 s only unpins.
+pub fn warm_group(
+    top: &Path,
+    selection: WarmSelection,
+    threads: usize,
+    pin_seconds: Option<u32>,
+    on_event: OnWalkEvent,
+) -> Result<FileCounts> {
+    must_be_mounted(top)?;
+    match attributes::read(top, CACHE_GROUP) {
+        Err(error) if attributes::is_absent(&error) => return Err(WorkflowError::NoCacheGroup(top.into())),
+        found => found.context("read", top)?,
+    };
+    let begun = Instant::now();
+    walk(top, selection, threads, on_event, &|worker, path| warm_in_group(worker, path, begun, pin_seconds))
+}
+
+fn warm_in_group(worker: &WalkWorker, path: &Path, begun: Instant, pin_seconds: Option<u32>) -> io::Result<()> {
+    let file = open(path, 0)?;
+    let size = file.metadata()?.len();
+    let mut offset = 0;
+    let mut unheld_bytes = 0;
+    while offset < size {
+        let step = GroupWarmStep { offset, running_ms: begun.elapsed().as_millis() as u64, pin_seconds };
+        let result = attributes::warm_in_group(&file, step)
+            .map_err(|error| io::Error::new(error.kind(), format!("the cache group cannot fetch it: {error}")))?;
+        // The file has shrunk.
+        if result.end <= offset {
+            break;
+        }
+        worker.count_bytes(result.end - offset - result.unheld_bytes);
+        unheld_bytes += result.unheld_bytes;
+        offset = result.end;
+    }
+    if unheld_bytes > 0 {
+        return Err(io::Error::other(format!("the cache group has no room for {unheld_bytes} of its bytes")));
+    }
+    Ok(())
+}
+
+fn walk(
+    top: &Path,
+    selection: WarmSelection,
+    threads: usize,
+    on_event: OnWalkEvent,
+    warm_file: &(dyn Fn(&mut WalkWorker, &Path) -> io::Result<()> + Sync),
+) -> Result<FileCounts> {
+    let skip_missing = matches!(selection, WarmSelection::Tree);
     let read = |is_repeatable, search: &(dyn Fn(VisitPath) -> io::Result<()> + Sync)| {
         FileWalk { threads, skip_missing, is_repeatable, on_event }.run(search, warm_file)
     };

@@ -136,6 +136,7 @@ impl RunningNode {
                 activity_samples: tokio::sync::Semaphore::new(pando_types::limits::ACTIVITY_SAMPLES_MAX),
                 qos: Default::default(),
                 backup: BackupMemory::new(backup_interval),
+                cache_groups: Default::default(),
             });
             if let Err(error) = join::start_replicas(&node, &membership).await {
                 if let Err(error) = node.shutdown().await {

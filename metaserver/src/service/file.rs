@@ -14,7 +14,7 @@ use pando_types::{
     Command, Errno, FileName, FsError, InodeId, MapEpoch, NamedSnapshot, Reply, SegmentId, ShardId, Timestamp,
 };
 
-use super::{answer, any_replica, logged, node_poll, read_shard, session};
+use super::{answer, any_replica, cache_group, logged, node_poll, read_shard, session};
 use crate::cross_shard::removed;
 use crate::cross_shard::snapshots::at_home;
 use crate::node::LocalNode;
@@ -74,6 +74,7 @@ pub(super) async fn dispatch(
         }
 
         FileRequest::TakeBandwidth(request) => answer(request, |r| bandwidth::take(node, caller.session, r)).await,
+        FileRequest::PollCacheGroup(request) => Box::pin(answer(request, |r| cache_group::poll(node, caller, r))).await,
         FileRequest::ReadRoom(request) => Box::pin(answer(request, |r| room::read(node, epoch, r))).await,
         FileRequest::FindBlocker(request) => answer(request, |r| find_blocker(node, caller, epoch, r)).await,
         FileRequest::ReadRoot(request) => answer(request, |_| std::future::ready(Ok(InodeId::ROOT))).await,

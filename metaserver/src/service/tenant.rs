@@ -125,6 +125,8 @@ impl Confined<'_> {
             FileRequest::ReadForeignObject(_) => {}
             // A scan confines itself to the caller's tenant.
             FileRequest::ReadApplied(_) | FileRequest::ScanNames(_) | FileRequest::SumInodes(_) => {}
+            // Each tenant has its own groups.
+            FileRequest::PollCacheGroup(_) => {}
             FileRequest::JoinSession(join) => self.check_session(join.session)?,
             FileRequest::KeepAlive(keep) => self.check_session(keep.session)?,
             FileRequest::DeclareHoldings(declare) => self.check_session(declare.session)?,

@@ -12,6 +12,7 @@ use libfuzzer_sys::fuzz_target;
 use pando_engine::keys::{self, KeyKind};
 use pando_fuzz::{memory, samples, seed_with};
 use pando_types::acl::Acl;
+use pando_types::cache_group::message::{MemberAnswer, MemberRequest, PieceHeader};
 use pando_types::limits::FRAME_BYTES_MAX;
 use pando_types::request::{ApplyChange, RequestMessage, Response, ResponseMessage};
 use pando_types::shard_map::ShardMap;
@@ -61,7 +62,7 @@ mod error {
 }
 
 /// The decoders other than those of stored values, which are selected by their [`KeyKind`] byte.
-const DECODERS: [fn(&[u8]); 14] = [
+const DECODERS: [fn(&[u8]); 17] = [
     |bytes| message::<LogEntry>(Format::LogEntry, bytes),
     |bytes| message::<Command>(Format::LogEntry, bytes),
     |bytes| message::<Reply>(Format::StoredReply, bytes),
@@ -76,6 +77,9 @@ const DECODERS: [fn(&[u8]); 14] = [
     |bytes| _ = guest::run_guest(bytes),
     |bytes| message::<pando_types::backup::BackupObject>(Format::BackupObject, bytes),
     |bytes| _ = pando_types::backup::RestorePoint::parse(&String::from_utf8_lossy(bytes)).map(|point| point.date()),
+    |bytes| message::<MemberRequest>(Format::MemberMessage, bytes),
+    |bytes| message::<MemberAnswer>(Format::MemberMessage, bytes),
+    |bytes| message::<PieceHeader>(Format::PieceFile, bytes),
 ];
 
 seed_with!(|| {

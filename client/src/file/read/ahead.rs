@@ -16,6 +16,7 @@ use super::prefetch::{FETCH_BYTES, SLOW_WINDOW_MAX, StreamRead};
 use crate::file::Files;
 use crate::file::open_file::OpenFile;
 use crate::file::state::{ByteSource, FileState};
+use crate::group::read::SegmentRead;
 
 /// A range of a segment that is fetched with one request.
 struct ChunkRequest {
@@ -24,6 +25,7 @@ struct ChunkRequest {
     kind: ChunkKind,
     /// The data of the segment probably ends with the range.
     is_last: bool,
+    is_direct: bool,
 }
 
 impl Files {
@@ -46,7 +48,7 @@ impl Files {
         let read = StreamRead { offset, length, file_bytes, window_max, free_bytes, now: Instant::now() };
         let ahead = file.streams.lock().read(read);
         if !ahead.is_empty() {
-            let reached = self.prefetch_range(file, ahead.clone());
+            let reached = self.prefetch_range(file, ahead.clone(), is_direct);
             file.streams.lock().prefetched(ahead.start..reached);
         }
     }
@@ -57,7 +59,7 @@ impl Files {
     }
 
     /// Returns the offset up to which the range is taken care of.
-    fn prefetch_range(self: &Arc<Self>, file: &OpenFile, range: Range<u64>) -> u64 {
+    fn prefetch_range(self: &Arc<Self>, file: &OpenFile, range: Range<u64>, is_direct: bool) -> u64 {
         let (extents, known_end) = file.with(|state| stored_extents(state, range.clone()));
         // A logged segment is mostly not in the store.
         for extent in extents.into_iter().filter(|extent| !extent.segment.is_logged()) {
@@ -66,7 +68,13 @@ impl Files {
             while at < end {
                 let to = end.min(at - at % FETCH_BYTES + FETCH_BYTES);
                 let is_last = at == 0 && to == end && file.with(|state| ends_extent(state, extent));
-                let request = ChunkRequest { segment: extent.segment, range: at..to, kind: ChunkKind::Stream, is_last };
+                let request = ChunkRequest {
+                    segment: extent.segment,
+                    range: at..to,
+                    kind: ChunkKind::Stream,
+                    is_last,
+                    is_direct,
+                };
                 if !self.prefetch_chunk(file.inode, request) {
                     return extent.offset + (at - extent.segment_offset);
                 }
@@ -88,7 +96,7 @@ impl Files {
             Some(ChunkKind::Spare) | None => false,
         };
         let wanted = self.neighbours.lock().read(extent, is_hit).min(bytes_max / FETCH_BYTES);
-        let next = |region: &Region| region.next(self.segments.store.known_length(region.segment));
+        let next = |region: &Region| region.next(self.segments.known_length(region.segment));
         for Region { segment, start } in std::iter::successors(Some(Region::of(extent)), next).take(wanted as usize) {
             if self.chunks.kind_at(segment, start) == Some(ChunkKind::Region) {
                 continue;
@@ -102,9 +110,12 @@ impl Files {
     /// Fetches whole checksum blocks, as far as the segment has them. Returns false if it has none
     /// of them, or memory is short.
     pub(super) fn prefetch_region(self: &Arc<Self>, inode: InodeId, segment: SegmentId, blocks: Range<u64>) -> bool {
-        let range = blocks.start..self.segments.store.known_length(segment).unwrap_or(u64::MAX).min(blocks.end);
+        let range = blocks.start..self.segments.known_length(segment).unwrap_or(u64::MAX).min(blocks.end);
         !range.is_empty()
-            && self.prefetch_chunk(inode, ChunkRequest { segment, range, kind: ChunkKind::Region, is_last: true })
+            && self.prefetch_chunk(
+                inode,
+                ChunkRequest { segment, range, kind: ChunkKind::Region, is_last: true, is_direct: false },
+            )
     }
 
     /// Returns false if memory is short.
@@ -120,25 +131,22 @@ impl Files {
     }
 
     async fn fetch_chunk(self: Arc<Self>, inode: InodeId, request: ChunkRequest, fetching: ChunkFetch) {
-        let ChunkRequest { segment, range, kind, is_last } = request;
+        let ChunkRequest { segment, range, kind, is_last, is_direct } = request;
         let length = range.end - range.start;
         // The length of a region is only known afterwards.
-        let paid = if kind == ChunkKind::Region { 1 } else { length };
+        let paid = self.prepaid_bytes(if kind == ChunkKind::Region { 1 } else { length });
         let account = self.pay_read(inode, segment, paid).await;
         let permit = self.fetches.acquire(length).await;
-        let fetched = if is_last {
-            self.segments.read_to_end(segment, range).await.map(|bytes| bytes.slice(..bytes.len().min(length as usize)))
-        } else {
-            self.segments.read(segment, range).await
-        };
-        let fetched_bytes = fetched.as_ref().map_or(0, |bytes| bytes.len() as u64);
+        let fetched =
+            self.segments.fetch(SegmentRead { segment, range: range.clone(), is_near_end: is_last, is_direct }).await;
+        let fetched_bytes = fetched.as_ref().map_or(0, |fetched| fetched.store_bytes.min(length));
         if fetched.is_ok() {
             permit.finish();
         } else {
             drop(permit);
         }
         self.pay_surplus(account, fetched_bytes.saturating_sub(paid)).await;
-        fetching.finish(fetched);
+        fetching.finish(fetched.map(|fetched| fetched.slice(range)));
     }
 }
 

@@ -64,6 +64,13 @@ impl Files {
         *file.admission.lock().get_or_insert_with(|| cache.note_miss(self.metadata.live_inode(file.inode)))
     }
 
+    /// In a cache group the bytes are on some disk already, so a file is copied at its second read.
+    fn is_worth_a_copy(&self, cache: &DiskCache, file: &OpenFile) -> bool {
+        !self.segments.holds_pieces()
+            || self.admission(cache, file) == Admission::ALWAYS
+            || cache.was_missed_twice(self.metadata.live_inode(file.inode))
+    }
+
     /// The key of the file's content in the local cache. Returns `None` if there is no cache, or if
     /// the file has uncommitted changes.
     pub(super) fn cache_key(&self, file: &OpenFile) -> Option<ContentId> {
@@ -92,7 +99,7 @@ impl Files {
             };
             if !is_current {
                 let begin = || {
-                    let has_copy = content.size() >= COPY_BYTES_MIN;
+                    let has_copy = content.size() >= COPY_BYTES_MIN && self.is_worth_a_copy(cache, file);
                     has_copy.then(|| cache.begin(content, self.admission(cache, file)))?.map(CachedCopy::Partial)
                 };
                 *local = cache.find(content).map(|copy| CachedCopy::Complete(content, copy)).or_else(begin);
@@ -143,7 +150,7 @@ impl Files {
     /// Whether a file of this size is cached by its shared segments. Such a file is fetched in
     /// whole checksum blocks, and needs no prefetching.
     pub(super) fn is_cached_by_segment(&self, size: u64) -> bool {
-        self.local.is_some() && size < COPY_BYTES_MIN
+        self.local.is_some() && size < COPY_BYTES_MIN && !self.segments.holds_pieces()
     }
 
     /// Reads a range of a shared segment, if it is cached and intact.

@@ -10,7 +10,7 @@ use crate::file::Files;
 impl Files {
     /// Asks the shard for the bytes of an extent, if it may have them.
     pub(super) async fn read_logged(&self, inode: InodeId, part: Extent) -> Result<LoggedBytes, FsError> {
-        if !part.segment.is_logged() || self.segments.store.known_length(part.segment).is_some() {
+        if !part.segment.is_logged() || self.segments.known_length(part.segment).is_some() {
             return Ok(LoggedBytes::Stored);
         }
         match self.metadata.logged_bytes(inode, part).await? {

@@ -45,13 +45,11 @@ impl ForeignSegments {
         Ok((blocks.start, self.buckets.read(&object, blocks).await?))
     }
 
-    /// As [`pando_segments::Store::block`].
-    pub(super) fn block(&self, id: SegmentId, at: u64) -> Option<Range<u64>> {
-        let (bytes, start) = (self.objects.find(&id)?.bytes, at - at % BLOCK_BYTES);
-        (at < bytes).then(|| start..bytes.min(start + BLOCK_BYTES))
+    pub(super) fn known_length(&self, id: SegmentId) -> Option<u64> {
+        Some(self.objects.find(&id)?.bytes)
     }
 
-    async fn describe(&self, id: SegmentId) -> Result<Arc<ForeignObject>, SegmentError> {
+    pub(super) async fn describe(&self, id: SegmentId) -> Result<Arc<ForeignObject>, SegmentError> {
         if let Some(object) = self.objects.find(&id) {
             return Ok(object);
         }

@@ -6,13 +6,16 @@
 //! Layout: `DIR/CLUSTER` and `DIR/spilled-CLUSTER` are local object stores. Beside them are
 //! `DIR/lock` and `DIR/id`.
 //!
-//! Not here: which blocks are staged or spilled (`write/upload.rs`).
+//! Not here: which blocks are staged or spilled (`write/upload.rs`), and second copies in a cache
+//! group (`staging/copies.rs`).
 //!
 //! Invariants:
 //! - A session is registered with the servers from before its first staged segment is committed
 //!   until its last one is uploaded.
 //! - Segments that an earlier process has staged are uploaded by this one.
 //! - The size limit holds. If the disk is full or fails, segments go directly to the store.
+
+mod copies;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::fs::{self, File};
@@ -27,10 +30,11 @@ use futures::FutureExt;
 use futures::stream::{FuturesUnordered, StreamExt, TryStreamExt};
 use pando_segments::{SegmentError, Store, StoreConfig};
 use pando_types::limits::{SEGMENT_BYTES_MAX, STAGED_PLACE_BYTES_MAX, STORE_REQUESTS_MAX};
-use pando_types::{Format, FsError, InodeId, SegmentId, SessionId, ShardId};
+use pando_types::{Errno, Format, FsError, InodeId, SegmentId, SessionId, ShardId};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 
+use self::copies::{CopyState, SecondCopy};
 use crate::file::metadata::Metadata;
 use crate::file::metrics::{Traffic, count};
 use crate::file::open_files::{NEAR_UPLOADS, transfer_window};
@@ -91,6 +95,7 @@ pub(crate) struct StagingArea {
     copies: Semaphore,
     /// Memory for copies, reserved at the start. Copies free memory, so they must not wait for it.
     memory: Option<MemoryGrant>,
+    second_copies: CopyState,
 }
 
 /// The memory of one copy.
@@ -107,6 +112,8 @@ struct DiskIndex {
     /// The same for the segments that could not be read back, until their files have been told.
     lost: BTreeMap<SegmentId, Vec<InodeId>>,
     bytes: u64,
+    /// The part of `bytes` that other members have written.
+    copied_bytes: u64,
 }
 
 #[derive(Clone, Copy)]
@@ -115,6 +122,7 @@ struct DiskSegment {
     is_staged: bool,
     /// The segment is completely written to the disk.
     is_complete: bool,
+    copy: SecondCopy,
 }
 
 impl StagingDisk {
@@ -201,11 +209,12 @@ impl StagingArea {
         let copies = (budget.limit_for(Purpose::Buffer) / COPY_SHARE / segment).clamp(1, RESERVED_COPIES_MAX);
         let mut index = DiskIndex::default();
         disk.left.iter().for_each(|(id, bytes)| {
-            index.insert(*id, DiskSegment { bytes: *bytes, is_staged: true, is_complete: true })
+            index.insert(*id, DiskSegment { bytes: *bytes, is_staged: true, is_complete: true, copy: SecondCopy::None })
         });
         let area = Arc::new(StagingArea {
             window: transfer_window(&store, budget.limit() / 2, NEAR_UPLOADS),
             budget: budget.clone(),
+            second_copies: CopyState::new(&disk),
             disk,
             store,
             traffic,
@@ -223,7 +232,7 @@ impl StagingArea {
 
     /// Stages a segment and uploads it in the background. Returns false if it cannot be staged.
     pub(crate) async fn stage(&self, id: SegmentId, object: Vec<Bytes>, files: Vec<InodeId>) -> bool {
-        if self.metadata.staging_outage().now_or_never().is_some() {
+        if self.metadata.staging_outage().now_or_never().is_some() || !self.prepare_group(id.session) {
             return false;
         }
         let registration = async {
@@ -232,17 +241,18 @@ impl StagingArea {
                 () = self.metadata.staging_outage() => Err(FsError::shard_down(ShardId(0))),
             }
         };
-        // Both steps run concurrently: the registration only has to come before the commit.
-        let written = self.write(id, object, true);
-        let (written, registered) = futures::join!(written, registration);
+        // The steps run concurrently: each only has to come before the commit.
+        let written = self.write(id, object.clone(), true, SecondCopy::None);
+        let (written, registered, is_copied) = futures::join!(written, registration, self.send_copy(id, &object));
         if let (true, Err(error)) = (written, &registered) {
             tracing::warn!(%error, "cannot register the staging disk with the servers; uploading directly");
-            self.delete(id).await;
         }
-        let is_staged = written && registered.is_ok();
+        let is_staged = written && registered.is_ok() && is_copied;
         if is_staged {
             self.lock().complete(id, files);
             self.added.notify_one();
+        } else {
+            self.delete(id).await;
         }
         is_staged
     }
@@ -250,17 +260,22 @@ impl StagingArea {
     /// Spills a segment. It must not be committed before [`StagingArea::finish`]. Returns false if
     /// it cannot be spilled.
     pub(crate) async fn spill(&self, id: SegmentId, object: Vec<Bytes>) -> bool {
-        self.write(id, object, false).await
+        self.write(id, object, false, SecondCopy::None).await
     }
 
-    async fn write(&self, id: SegmentId, object: Vec<Bytes>, is_staged: bool) -> bool {
+    async fn write(&self, id: SegmentId, object: Vec<Bytes>, is_staged: bool, copy: SecondCopy) -> bool {
+        // The local store would wait for its folder to return.
+        if self.is_folder_gone() {
+            return false;
+        }
         let bytes = object.iter().map(|part| part.len() as u64).sum();
         {
             let mut index = self.lock();
-            if index.bytes + bytes > self.disk.bytes_max {
+            if index.bytes + bytes > self.disk.bytes_max || index.segments.contains_key(&id) || self.must_spare_memory()
+            {
                 return false;
             }
-            index.insert(id, DiskSegment { bytes, is_staged, is_complete: false });
+            index.insert(id, DiskSegment { bytes, is_staged, is_complete: false, copy });
         }
         let written = self.disk.store(is_staged).put(id, object).await;
         if let Err(error) = &written {
@@ -287,12 +302,13 @@ impl StagingArea {
 
     /// Whether there is room for another segment.
     pub(crate) fn has_room(&self) -> bool {
-        self.lock().bytes + SEGMENT_BYTES_MAX as u64 <= self.disk.bytes_max
+        self.lock().bytes + SEGMENT_BYTES_MAX as u64 <= self.disk.bytes_max && !self.must_spare_memory()
     }
 
     /// The local store that holds the segment, if it is on this disk.
     pub(crate) fn find(&self, id: SegmentId) -> Option<&Store> {
-        self.lock().segments.get(&id).map(|segment| self.disk.store(segment.is_staged))
+        let segment = *self.lock().segments.get(&id)?;
+        if self.is_lost_here(segment.copy) { None } else { Some(self.disk.store(segment.is_staged)) }
     }
 
     /// Records that a lost segment had bytes of these files.
@@ -334,10 +350,9 @@ impl StagingArea {
 
     /// Deletes a segment from the disk.
     pub(crate) async fn delete(&self, id: SegmentId) {
-        let segment = self.lock().remove(id);
-        if let Some(segment) = segment
-            && let Err(error) = self.disk.store(segment.is_staged).delete(id).await
-        {
+        let Some(segment) = self.lock().remove(id) else { return };
+        self.release_copy(id, segment.copy);
+        if let Err(error) = self.disk.store(segment.is_staged).delete(id).await {
             tracing::debug!(%error, "a segment is left on the staging disk until the next start");
         }
     }
@@ -345,6 +360,7 @@ impl StagingArea {
     /// Waits for the uploads of staged segments while they make progress. Returns the bytes that
     /// are left.
     pub(crate) async fn flush(&self) -> u64 {
+        self.stop_keeping_copies();
         let (mut left, mut since) = (u64::MAX, Instant::now());
         loop {
             let now = self.lock().staged().map(|(_, segment)| segment.bytes).sum();
@@ -390,7 +406,11 @@ impl StagingArea {
         }
         let sessions: BTreeSet<_> = self.lock().staged().map(|(id, _)| id.session).collect();
         for session in sessions {
-            self.register(session).await?;
+            match self.register(session).await {
+                // These are copies, and the record names their writer's folder.
+                Err(error) if error.errno == Errno::EPERM => {}
+                registered => registered?,
+            }
         }
         Ok(())
     }
@@ -412,7 +432,7 @@ impl StagingArea {
                 && let Some(id) = queue.pop_front()
             {
                 begun.insert(id);
-                running.push(async move { (id, self.finish(id).await) });
+                running.push(async move { (id, self.upload_either_copy(id).await) });
             }
             tokio::select! {
                 ended = running.next() => {
@@ -452,6 +472,7 @@ impl StagingArea {
 impl DiskIndex {
     fn insert(&mut self, id: SegmentId, segment: DiskSegment) {
         self.bytes += segment.bytes;
+        self.copied_bytes += segment.copied_bytes();
         self.segments.insert(id, segment);
     }
 
@@ -466,11 +487,16 @@ impl DiskIndex {
         self.files.remove(&id);
         let segment = self.segments.remove(&id)?;
         self.bytes -= segment.bytes;
+        self.copied_bytes -= segment.copied_bytes();
         Some(segment)
     }
 
+    /// The segments that this client must upload.
     fn staged(&self) -> impl Iterator<Item = (SegmentId, DiskSegment)> {
-        self.segments.iter().filter(|(_, segment)| segment.is_staged).map(|(id, segment)| (*id, *segment))
+        self.segments
+            .iter()
+            .filter(|(_, segment)| segment.is_staged && !matches!(segment.copy, SecondCopy::KeptFor(_)))
+            .map(|(id, segment)| (*id, *segment))
     }
 }
 

@@ -47,7 +47,7 @@ impl CertificateHolder {
     }
 
     /// `None` if the certificate is malformed.
-    pub(super) fn of(certificate: &CertificateDer<'_>) -> Option<CertificateHolder> {
+    pub(crate) fn of(certificate: &CertificateDer<'_>) -> Option<CertificateHolder> {
         let parsed = ParsedCertificate::try_from(certificate).ok()?;
         let hash = TLS13_AES_128_GCM_SHA256.tls13()?.common.hash_provider.hash(&parsed.subject_public_key_info());
         let id = CertificateId(*hash.as_ref().first_chunk()?);

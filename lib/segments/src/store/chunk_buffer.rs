@@ -73,6 +73,29 @@ impl ChunkBuffer {
     }
 }
 
+/// A buffer of any length. It may have bytes of an earlier use, so its user must fill all of it.
+pub struct ReadBuffer {
+    chunk: Option<ChunkBuffer>,
+    other: Vec<u8>,
+}
+
+impl ReadBuffer {
+    pub fn new(length: usize) -> ReadBuffer {
+        let chunk = ChunkBuffer::take(length as u64);
+        ReadBuffer { other: vec![0; if chunk.is_some() { 0 } else { length }], chunk }
+    }
+
+    pub fn bytes_mut(&mut self) -> &mut [u8] {
+        self.chunk.as_mut().map_or(&mut self.other, ChunkBuffer::unfilled)
+    }
+
+    pub fn into_bytes(self) -> Bytes {
+        let Some(mut chunk) = self.chunk else { return self.other.into() };
+        chunk.advance(chunk.length);
+        chunk.into_bytes()
+    }
+}
+
 fn map() -> Option<MmapMut> {
     let memory = MmapMut::map_anon(MAPPED_BYTES).ok()?;
     // Both fail only on a kernel without huge pages.

@@ -306,6 +306,9 @@ formats! {
     CacheFolder "cache folder" {
         1, level 1, since (0, 1, 0), ALWAYS, b"5-6-10000";
     }
+    PieceFile "piece of a cache group" {
+        1, level 3, since (0, 3, 0), ALWAYS, b"\x01\x01\0\x05\x01\x07";
+    }
     StagingFolder "staging folder" {
         1, level 1, since (0, 1, 0), ALWAYS, b"c/db/3-4";
     }
@@ -322,6 +325,9 @@ formats! {
     Message "message" {
         2, level 2, since (0, 2, 0), until(0, 3, 0), b"\x02\0\0\x01\x02\0\0\x02\0";
         3, level 3, since (0, 3, 0), until(0, 4, 0), b"\x03\0\0\x01\x02\0\0\x02\0\0";
+    }
+    MemberMessage "message of a cache group" {
+        1, level 3, since (0, 3, 0), until(0, 4, 0), b"\x01\x04\x03\x04";
     }
     RaftMessage "Raft message" {
         1, level 2, since (0, 2, 0), until(0, 3, 0), b"\x01\x02\x01\x03\x01\0\0\0";

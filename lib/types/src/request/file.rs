@@ -7,6 +7,7 @@ use super::bandwidth::{BandwidthGrant, QuotaRoom, ReadRoom, TakeBandwidth};
 use super::node_poll::{NodeRecalls, PollNode, SumTotals};
 use super::scan::{AppliedIndex, InodeSum, NameRow, ReadApplied, ScanNames, ScanPage, SumInodes};
 use super::{ListKeptSettings, ListProjects, ReadProjects, RestoreSettings};
+use crate::cache_group::{MemberChanges, PollCacheGroup};
 use crate::codec::Since;
 use crate::command::{Envelope, Reply};
 use crate::epoch::Generation;
@@ -48,6 +49,7 @@ request_group! {
         SumTotals => Totals,
         DeclareHoldings => (),
         ListSnapshotsAtHome => Vec<NamedSnapshot>,
+        PollCacheGroup => MemberChanges,
     }
 }
 

@@ -141,6 +141,7 @@ responses! {
     ShardSizes(BTreeMap<crate::ids::ShardId, u64>),
     InterimChanges(Vec<crate::interim::InterimChange>),
     OverdueChanges(crate::intent::OverdueChanges),
+    MemberChanges(crate::cache_group::MemberChanges),
 }
 
 impl Answer for () {

@@ -11,6 +11,7 @@ use std::fs;
 use std::path::Path;
 
 use pando_types::backup::BackupObject;
+use pando_types::cache_group::message::{MemberAnswer, MemberRequest, PieceHeader};
 use pando_types::codec::with_level;
 use pando_types::comparison::Comparison;
 use pando_types::fragments::{Cut, Fragments};
@@ -39,6 +40,8 @@ const FORMATS: &[(Format, Trace)] = &[
     (Format::FragmentMap, layout::<Fragments>),
     (Format::FragmentCut, layout::<Cut>),
     (Format::MapFile, layout::<ShardMap>),
+    (Format::PieceFile, layout::<PieceHeader>),
+    (Format::MemberMessage, || &layout::<MemberRequest>() | &layout::<MemberAnswer>()),
     (Format::BackupObject, layout::<BackupObject>),
     (Format::Message, || &layout::<RequestMessage>() | &layout::<ResponseMessage>()),
 ];

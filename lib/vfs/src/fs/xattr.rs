@@ -4,7 +4,9 @@
 
 use pando_client::permission;
 use pando_types::command::XattrMode;
-use pando_types::pando_attributes::{OUTAGE, PandoAttribute, REMOVE_TREE, SYNCED, TIME, VALUE_BYTES_MAX, WARM};
+use pando_types::pando_attributes::{
+    CACHE_GROUP, GroupWarmStep, OUTAGE, PandoAttribute, REMOVE_TREE, SYNCED, TIME, UPLOADING, VALUE_BYTES_MAX, WARM,
+};
 use pando_types::project::ProjectAttribute;
 use pando_types::{Errno, FsError, InodeId, XattrName};
 
@@ -46,6 +48,15 @@ impl KernelRequest {
         if name == WARM.as_bytes() && self.client.has_local_cache() {
             self.client.keep_in_local_cache(inode);
             return reply_for_buffer(Vec::new(), size);
+        }
+        if let Some(step) = GroupWarmStep::from_name(name) {
+            return reply_for_buffer(self.client.warm_group(inode, step).await?.value(), size);
+        }
+        if name == CACHE_GROUP.as_bytes() {
+            return reply_for_buffer(self.client.cache_group_name().ok_or(Errno::ENODATA)?.into_bytes(), size);
+        }
+        if name == UPLOADING.as_bytes() {
+            return reply_for_buffer(u8::from(self.client.awaits_upload(inode).await?).to_string().into_bytes(), size);
         }
         if name == SYNCED.as_bytes() {
             Box::pin(self.client.sync_own_changes()).await?;

@@ -165,6 +165,10 @@ impl CheckpointFiles for RankFiles {
         Ok(false)
     }
 
+    fn awaits_upload(&self, path: &Path) -> io::Result<bool> {
+        self.call(path, |mount, _| async move { Ok(!mount.meta.staged().await?.is_empty()) })
+    }
+
     fn set_attribute(&self, path: &Path, name: &str, value: &[u8]) -> io::Result<()> {
         let name = XattrName::new(name.as_bytes()).unwrap();
         let value = value.to_vec();

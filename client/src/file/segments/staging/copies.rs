@@ -1,0 +1,276 @@
+//! Second copies of staged segments: those that this client sends, and those that it keeps.
+//!
+//! A copy lies among the staged segments, so the next process with this folder uploads it.
+//! Invariant: a copy is deleted only when its writer says so, or when it is uploaded. Uploading a
+//! segment twice does no harm.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::FutureExt;
+use nix::sys::statfs::{TMPFS_MAGIC, statfs};
+use pando_segments::SegmentError;
+use pando_types::cache_group::MemberId;
+use pando_types::{FsError, SegmentId, SessionId};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::{DiskSegment, StagingArea, StagingDisk};
+use crate::group::CacheGroup;
+
+/// How often a partner asks its writers whether they are still at work.
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+/// By this time after its start, a client has joined its group.
+const JOINED_TIME: Duration = Duration::from_secs(3);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum SecondCopy {
+    None,
+    /// This partner has one.
+    At(MemberId),
+    /// The local bytes cannot be read, so another member must upload them.
+    Needed,
+    /// This is one, which its writer is to upload.
+    KeptFor(MemberId),
+    /// This is one, which this client uploads.
+    Adopted,
+}
+
+pub(super) struct CopyState {
+    group: OnceLock<Weak<CacheGroup>>,
+    are_required: AtomicBool,
+    is_ending: AtomicBool,
+    was_gone: AtomicBool,
+    started: Instant,
+    is_in_memory: bool,
+    /// The sessions whose records this client removes if their writers are gone.
+    sessions: Mutex<BTreeSet<SessionId>>,
+}
+
+impl CopyState {
+    pub fn new(disk: &StagingDisk) -> CopyState {
+        CopyState {
+            group: OnceLock::new(),
+            are_required: AtomicBool::new(false),
+            is_ending: AtomicBool::new(false),
+            was_gone: AtomicBool::new(false),
+            started: Instant::now(),
+            is_in_memory: statfs(&disk.folder).is_ok_and(|found| found.filesystem_type() == TMPFS_MAGIC),
+            sessions: Mutex::new(disk.left.iter().map(|(id, _)| id.session).collect()),
+        }
+    }
+}
+
+impl DiskSegment {
+    pub(super) fn copied_bytes(&self) -> u64 {
+        if matches!(self.copy, SecondCopy::KeptFor(_) | SecondCopy::Adopted) { self.bytes } else { 0 }
+    }
+}
+
+impl StagingArea {
+    /// Holds even if the group cannot be joined. All segments then go to the store.
+    pub(crate) fn require_copies(&self) {
+        self.second_copies.are_required.store(true, SeqCst);
+    }
+
+    pub(crate) fn enter_group(self: &Arc<Self>, group: &Arc<CacheGroup>) {
+        self.second_copies.group.get_or_init(|| Arc::downgrade(group));
+        group.spawn(self.clone().watch_writers(group.clone()));
+        group.spawn(self.clone().remove_records(group.clone()));
+    }
+
+    fn group(&self) -> Option<Arc<CacheGroup>> {
+        self.second_copies.group.get()?.upgrade()
+    }
+
+    /// The kernel cannot take back the memory of a tmpfs.
+    pub(super) fn must_spare_memory(&self) -> bool {
+        self.second_copies.is_in_memory && self.group().is_some_and(|group| group.is_under_pressure())
+    }
+
+    /// Announces a session. Returns false if its segments need a partner, and there is none.
+    pub(super) fn prepare_group(&self, session: SessionId) -> bool {
+        let needs_partner = self.second_copies.are_required.load(SeqCst);
+        let Some(group) = self.group() else { return !needs_partner };
+        if needs_partner && !group.has_partner() {
+            group.count_uncopied();
+            return false;
+        }
+        group.announce([session]);
+        true
+    }
+
+    /// Returns whether a segment has the copies that it needs. It must be in the index.
+    pub(super) async fn send_copy(&self, id: SegmentId, object: &[Bytes]) -> bool {
+        if !self.second_copies.are_required.load(SeqCst) {
+            return true;
+        }
+        let (Some(group), Some(_)) = (self.group(), self.find(id)) else { return false };
+        let Some(partner) = group.send_copy(id, object).boxed().await else {
+            group.count_uncopied();
+            return false;
+        };
+        self.set_copy(id, SecondCopy::At(partner));
+        true
+    }
+
+    fn set_copy(&self, id: SegmentId, copy: SecondCopy) {
+        let index = &mut *self.lock();
+        let Some(segment) = index.segments.get_mut(&id) else { return };
+        index.copied_bytes -= segment.copied_bytes();
+        segment.copy = copy;
+        index.copied_bytes += segment.copied_bytes();
+    }
+
+    pub(super) fn is_folder_gone(&self) -> bool {
+        let is_gone = self.disk.staged.missing_directory().is_some();
+        if self.second_copies.was_gone.swap(is_gone, SeqCst) != is_gone && is_gone {
+            tracing::warn!(folder = %self.disk.folder.display(), "the staging folder is gone; uploading directly");
+        }
+        is_gone
+    }
+
+    /// Without a second copy, a folder that is gone is waited for: its disk may be mounted again.
+    pub(super) fn is_lost_here(&self, copy: SecondCopy) -> bool {
+        copy == SecondCopy::Needed || (copy != SecondCopy::None && self.is_folder_gone())
+    }
+
+    fn copy_of(&self, id: SegmentId) -> Option<SecondCopy> {
+        Some(self.lock().segments.get(&id)?.copy)
+    }
+
+    pub(super) fn release_copy(&self, id: SegmentId, copy: SecondCopy) {
+        if let (SecondCopy::At(partner), Some(group)) = (copy, self.group()) {
+            group.release_copy(partner, id);
+        }
+    }
+
+    /// Like [`StagingArea::finish`]. A segment that is lost here is left to its partner.
+    pub(super) async fn upload_either_copy(&self, id: SegmentId) -> Result<(), SegmentError> {
+        if self.copy_of(id) == Some(SecondCopy::Adopted) && self.store.stored_length(id).await.is_ok() {
+            self.delete(id).await;
+            return Ok(());
+        }
+        let Err(error) = self.finish(id).await else { return Ok(()) };
+        // It was deleted during the upload.
+        let Some(copy) = self.copy_of(id) else { return Ok(()) };
+        if !matches!(error, SegmentError::Corrupt { .. } | SegmentError::Missing { .. }) && !self.is_lost_here(copy) {
+            return Err(error);
+        }
+        if self.disk.left.iter().any(|(left, _)| *left == id) {
+            tokio::time::sleep_until(self.second_copies.started + JOINED_TIME).await;
+        }
+        let Some(group) = self.group() else { return Err(error) };
+        tracing::warn!(%error, "the staging disk has lost a segment; a member with a copy is to upload it");
+        self.set_copy(id, SecondCopy::Needed);
+        // The partner's announcement may still be on its way.
+        tokio::time::sleep(JOINED_TIME).await;
+        while group.is_staged_elsewhere(id).await {
+            tokio::time::sleep(WATCH_INTERVAL).await;
+        }
+        self.store.stored_length(id).await?;
+        self.delete(id).await;
+        Ok(())
+    }
+
+    /// Copies take at most half of the folder.
+    pub(crate) fn takes_copy(&self, bytes: u64) -> bool {
+        let has_share = self.lock().copied_bytes + bytes <= self.disk.bytes_max / 2;
+        has_share && self.has_room() && !self.is_folder_gone() && !self.second_copies.is_ending.load(SeqCst)
+    }
+
+    pub(crate) async fn keep_copy(&self, id: SegmentId, object: Bytes, writer: MemberId) -> bool {
+        if !self.takes_copy(object.len() as u64)
+            || !self.write(id, vec![object], true, SecondCopy::KeptFor(writer)).await
+        {
+            return false;
+        }
+        self.lock().complete(id, Vec::new());
+        // The last uploads have begun without it.
+        if self.second_copies.is_ending.load(SeqCst) {
+            self.delete(id).await;
+            return false;
+        }
+        self.second_copies.sessions.lock().insert(id.session);
+        self.group().iter().for_each(|group| group.announce([id.session]));
+        true
+    }
+
+    pub(crate) async fn drop_copy(&self, id: SegmentId) {
+        if matches!(self.copy_of(id), Some(SecondCopy::KeptFor(_) | SecondCopy::Adopted)) {
+            self.delete(id).await;
+        }
+    }
+
+    /// A client that ends uploads its copies, so that their writers are not left with one.
+    pub(super) fn stop_keeping_copies(&self) {
+        self.second_copies.is_ending.store(true, SeqCst);
+        self.adopt(self.kept_copies().into_values().flatten());
+    }
+
+    fn kept_copies(&self) -> BTreeMap<MemberId, Vec<SegmentId>> {
+        let mut kept: BTreeMap<MemberId, Vec<SegmentId>> = BTreeMap::new();
+        for (id, segment) in self.lock().segments.iter().filter(|(_, segment)| segment.is_complete) {
+            if let SecondCopy::KeptFor(writer) = segment.copy {
+                kept.entry(writer).or_default().push(*id);
+            }
+        }
+        kept
+    }
+
+    fn adopt(&self, segments: impl IntoIterator<Item = SegmentId>) {
+        for id in segments {
+            self.set_copy(id, SecondCopy::Adopted);
+            self.added.notify_one();
+        }
+    }
+
+    fn present_sessions(&self) -> BTreeSet<SessionId> {
+        self.lock().segments.iter().filter(|(_, segment)| segment.is_staged).map(|(id, _)| id.session).collect()
+    }
+
+    async fn watch_writers(self: Arc<Self>, group: Arc<CacheGroup>) {
+        loop {
+            group.announce(self.present_sessions());
+            let mut abandoned = Vec::new();
+            for (writer, kept) in self.kept_copies() {
+                let staged = BTreeSet::from_iter(group.still_staged(writer, &kept).await);
+                abandoned.extend(kept.into_iter().filter(|id| !staged.contains(id)));
+            }
+            // A writer that has just uploaded a segment releases it meanwhile.
+            tokio::time::sleep(WATCH_INTERVAL).await;
+            abandoned.retain(|id| self.copy_of(*id).is_some());
+            if !abandoned.is_empty() {
+                tracing::warn!(segments = abandoned.len(), "uploading copies whose writer is silent or has lost them");
+                self.adopt(abandoned);
+            }
+        }
+    }
+
+    async fn remove_records(self: Arc<Self>, group: Arc<CacheGroup>) {
+        loop {
+            tokio::time::sleep(WATCH_INTERVAL).await;
+            let watched = self.second_copies.sessions.lock().clone();
+            for session in &watched - &self.present_sessions() {
+                if group.is_last_stager(session) && self.remove_record(session).await.is_ok() {
+                    self.second_copies.sessions.lock().remove(&session);
+                }
+            }
+        }
+    }
+
+    /// A folder that still has segments of the session registers it again when it returns.
+    async fn remove_record(&self, session: SessionId) -> Result<(), FsError> {
+        match self.metadata.staged().await?.into_iter().find(|(staged, _)| *staged == session) {
+            Some((_, location)) if location != self.disk.location => {
+                tracing::info!(location, "the store has all copies that were kept for a writer that is gone");
+                self.metadata.stage(session, location, true).await
+            }
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,187 @@
+"""Measures cache groups, each load beside the same one without a group. Usage: [LOAD...]"""
+
+import os
+import random
+import statistics
+import subprocess
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+
+import harness
+from far.store import FAR, NEAR, Distance
+from far.systems import cpu_seconds
+
+from .rig import GROUP, MIB, damage, memory_limit, read, started, wait_for_members, write
+
+ROUNDS = 5
+SLOW_MOTION = Distance(0.3, 0.45, 1 / 7e6, 0)
+JOB = "import time; t = time.monotonic(); x = b'x' * (1700 << 20); print(time.monotonic() - t)"
+
+
+def show(title, values, unit):
+    print(
+        f"{title}: {statistics.median(values):.3f} {unit} ({min(values):.3f} to {max(values):.3f})",
+        flush=True,
+    )
+
+
+def timed(work, *arguments):
+    began = time.monotonic()
+    work(*arguments)
+    return time.monotonic() - began
+
+
+def model():
+    with started() as rig, ThreadPoolExecutor(8) as pool:
+        rig.fill(1, 256 * MIB)
+        mounts = rig.members(8, cache_mib=1024)
+        rig.store.reset(FAR)
+        list(pool.map(read, (mount.point / "file-0" for mount in mounts)))
+        print(f"8 mounts read 256 MiB at once: the store sends {rig.fetched_mib()} MiB")
+
+
+def shuffled_epoch(mounts, files, seed):
+    """Each mount reads its share with two workers."""
+
+    def work(worker):
+        for name in names[worker :: 2 * len(mounts)]:
+            assert read(mounts[worker // 2].point / name) == files[name]
+
+    names = random.Random(seed).sample(sorted(files), len(files))
+    with ThreadPoolExecutor(2 * len(mounts)) as pool:
+        list(pool.map(work, range(2 * len(mounts))))
+
+
+def epoch():
+    for file_kib in (128, 1024):
+        with started() as rig:
+            files = rig.fill((384 << 10) // file_kib, file_kib << 10)
+            for title, flags in (("alone", ()), ("in a group", GROUP)):
+                caches = [rig.folder / f"{title}-{number}" for number in range(4)]
+                sized = (*flags, "--local-cache-size", "128M", "--memory-max", "128M")
+                mounts = [rig.mount_service(*sized, "--local-cache", cache) for cache in caches]
+                shuffled_epoch(mounts, files, 1)
+                rig.fetched_mib()
+                rig.store.reset(FAR)
+                seconds = timed(shuffled_epoch, mounts, files, 2)
+                load = f"second epoch, 384 MiB in files of {file_kib} KiB, {title}"
+                print(f"{load}: {seconds:.2f} s, {rig.fetched_mib()} MiB from the store")
+
+
+def faults():
+    for fault in ("kill", "pause", "damage"):
+        with started() as rig:
+            files = rig.fill(1, 256 * MIB)
+            first, second, _, victim = rig.members(4, cache_mib=256)
+            rig.epoch(first, files)
+            if fault == "damage":
+                damage(rig.folder / "m3.cache")
+            else:
+                getattr(victim, fault)()
+            rig.store.reset(FAR)
+            waits = []
+            assert read(second.point / "file-0", waits) == files["file-0"]
+            print(f"longest read after {fault} of a member: {max(waits):.2f} s")
+
+
+def forget_pages(folder):
+    for path in folder.rglob("*"):
+        if path.is_file():
+            with path.open("rb") as file:
+                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+
+def cpu_of_read(cluster, flags, holder):
+    with cluster.mount_service(*flags) as mount:
+        forget_pages(cluster.objects)
+        processes = [mount, holder] if holder else [mount]
+        before = sum(cpu_seconds(process.pid) for process in processes)
+        subprocess.run(["cat", mount.point / "file"], stdout=subprocess.DEVNULL, check=True)
+        return sum(cpu_seconds(process.pid) for process in processes) - before
+
+
+def cpu():
+    for has_tls in (False, True):
+        with ExitStack() as stack:
+            folder = stack.enter_context(harness.folder())
+            harness.run("cert", "ca", folder / "ca")
+            harness.run("cert", "node", folder / "ca", folder / "node")
+            tls = ("--tls", folder / "node") if has_tls else ()
+            cluster = stack.enter_context(harness.up(*tls))
+            write(cluster.mount / "file", 1024 * MIB)
+            ways = {"a directory, cold": (tls, None)}
+            for name, place in (
+                ("disk", ("--local-cache", folder / "cache")),
+                ("memory", ("--cache-memory", "2G")),
+            ):
+                group = (*tls, "--cache-group", name)
+                holder = stack.enter_context(
+                    cluster.service("cache", cluster.address, *group, *place)
+                )
+                ways[f"a member's {name}"] = ((*group, "--cache-take-only"), holder)
+            rounds = [
+                [cpu_of_read(cluster, *way) for way in ways.values()] for _ in range(ROUNDS + 1)
+            ]
+            for title, *seconds in zip(ways, *rounds[1:], strict=True):
+                show(f"CPU for a GiB from {title}{', TLS' if has_tls else ''}", seconds, "s")
+
+
+def time_of_save(rig, mount, size_mib):
+    """The seconds from open to the end of close, and those of close alone."""
+    block = os.urandom(MIB)
+    rig.store.reset(SLOW_MOTION)
+    began = time.monotonic()
+    with (mount.point / mount.point.name).open("wb", buffering=0) as file:
+        for _ in range(size_mib):
+            file.write(block)
+        written = time.monotonic()
+    closed = time.monotonic()
+    rig.store.reset(NEAR)
+    harness.run("flush", mount.point)
+    return closed - began, closed - written
+
+
+def save():
+    with started() as rig:
+        pair = [rig.stager(name, "--staged-copies", "2") for name in ("writer", "partner")]
+        wait_for_members(pair)
+        mounts = {"without staging": rig.mount_service(), "with two copies": pair[0]}
+        for size_mib in (64, 512):
+            rounds = [[time_of_save(rig, m, size_mib) for m in mounts.values()] for _ in range(3)]
+            for title, *times in zip(mounts, *rounds, strict=True):
+                whole, close = zip(*times, strict=True)
+                show(f"saving {size_mib} MiB, store in slow motion, {title}", whole, "s")
+                show("  of which close", close, "s")
+
+
+def job():
+    with started() as rig, memory_limit(2048 * MIB) as limited:
+        rig.fill(1, 1536 * MIB)
+        reader = rig.member("reader", "--cache-take-only")
+        command = rig.program.command(
+            "cache", rig.address, *GROUP, "--cache-memory", "2G", "--json"
+        )
+        seconds = {"an empty": [], "a full": []}
+        for _ in range(ROUNDS):
+            for title, values in seconds.items():
+                with harness.Process([*limited, *command], rig.folder / "cache.log") as member:
+                    member.start()
+                    wait_for_members([reader])
+                    if title == "a full":
+                        harness.run("warm", "--group", reader.point)
+                    values.append(
+                        float(subprocess.check_output([*limited, sys.executable, "-c", JOB]))
+                    )
+        for title, values in seconds.items():
+            show(f"a job takes 1,700 of 2,048 MiB beside {title} cache", values, "s")
+
+
+LOADS = {load.__name__: load for load in (model, epoch, faults, cpu, save, job)}
+
+if __name__ == "__main__":
+    if set(sys.argv[1:]) - set(LOADS):
+        sys.exit(f"name some of these loads, or none for all: {', '.join(LOADS)}")
+    for name in sys.argv[1:] or LOADS:
+        LOADS[name]()

@@ -1,0 +1,131 @@
+"""Staged bytes in a group, while the store takes no upload."""
+
+import os
+import shutil
+from dataclasses import replace
+from pathlib import Path
+
+import harness
+from far.store import NEAR
+
+from .rig import MIB, metric, read, wait_for_members, write
+
+# No upload that begins under this distance ends during a test.
+NO_UPLOADS = replace(NEAR, put_seconds=1000)
+TWO_COPIES = ("--staged-copies", "2")
+
+
+def save(mount, name, size_bytes=12 * MIB):
+    path = mount.point / "run" / name
+    checksum = write(Path(harness.run("checkpoint", "begin", path).strip()) / "rank", size_bytes)
+    harness.run("checkpoint", "done", path)
+    return checksum
+
+
+def pair(rig):
+    mounts = [rig.stager(name, *TWO_COPIES) for name in ("writer", "partner")]
+    wait_for_members(mounts)
+    return mounts
+
+
+def test_another_member_reads_staged_bytes_at_once(rig):
+    writer = rig.stager("writer")
+    reader = rig.member("reader")
+    rig.store.reset(NO_UPLOADS)
+    checksum = save(writer, "1")
+    assert read(reader.point / "run/1/rank") == checksum
+    assert os.getxattr(reader.point / "run/1/rank", "pando.uploading") == b"1"
+
+
+def test_partner_uploads_for_a_writer_that_is_lost_with_its_folder(rig):
+    writer, partner = pair(rig)
+    rig.store.reset(NO_UPLOADS)
+    checksum = save(writer, "1")
+    writer.kill()
+    shutil.rmtree(rig.folder / "writer.staging")
+    rig.store.reset(NEAR)
+    with rig.mounted() as root:
+        harness.run("checkpoint", "verify", root / "run/1")
+        assert read(root / "run/1/rank") == checksum
+        harness.wait_until("the record's end", lambda: os.getxattr(root, "pando.uploading") == b"0")
+    assert metric(partner, "staging_bytes") == 0
+
+
+def test_copies_outlast_a_crash_of_the_partner_too(rig):
+    writer, partner = pair(rig)
+    rig.store.reset(NO_UPLOADS)
+    checksum = save(writer, "1")
+    partner.kill()
+    writer.kill()
+    rig.store.reset(NEAR)
+    partner.start()
+    with rig.mounted() as root:
+        assert read(root / "run/1/rank") == checksum
+
+
+def test_partner_uploads_for_a_live_writer_whose_folder_is_gone(rig):
+    writer, partner = pair(rig)
+    rig.store.reset(NO_UPLOADS)
+    checksum = save(writer, "1")
+    rig.store.reset(NEAR)
+    shutil.rmtree(rig.folder / "writer.staging")
+    harness.wait_until("the upload", lambda: metric(partner, "staging_bytes") == 0, 20)
+    assert read(writer.point / "run/1/rank") == checksum == save(writer, "2")
+    assert os.getxattr(writer.point / "run/2/rank", "pando.uploading") == b"0"
+
+
+def test_writer_that_returns_with_damaged_segments_reports_no_loss(rig):
+    writer, _ = pair(rig)
+    rig.store.reset(NO_UPLOADS)
+    checksum = save(writer, "1")
+    writer.kill()
+    rig.store.reset(NEAR)
+    for segment in rig.folder.glob("writer.staging/*/??/*"):
+        os.truncate(segment, 100_000)
+    writer.start()
+    assert read(writer.point / "run/1/rank") == checksum
+    harness.run("umount", writer.point)
+    assert writer.wait() == 0 and "bytes are lost" not in writer.output()
+
+
+def test_copies_go_when_the_writer_has_uploaded(rig):
+    writer, partner = pair(rig)
+    save(writer, "1")
+    harness.wait_until("the release", lambda: metric(partner, "staging_bytes") == 0)
+    assert metric(writer, "cache_group_copied_bytes_total") >= 12 * MIB
+    assert metric(partner, "stored_bytes_total") == 0
+
+
+def test_close_waits_for_the_store_without_a_partner_that_has_room(rig):
+    def is_stored_at_close(name):
+        write(writer.point / name, 2 * MIB)
+        return os.getxattr(writer.point / name, "pando.uploading") == b"0"
+
+    writer = rig.stager("writer", *TWO_COPIES)
+    rig.store.reset(replace(NEAR, put_seconds=0.5))
+    assert is_stored_at_close("alone")
+    partner = rig.stager("partner", "--staging-size", "1M")
+    wait_for_members([writer, partner])
+    assert is_stored_at_close("full")
+    partner.kill()
+    assert is_stored_at_close("dead")
+    assert metric(writer, "cache_group_uncopied_segments_total") == 3
+
+
+def test_prune_keeps_the_last_checkpoint_that_the_store_has(rig):
+    def left_by_prune():
+        harness.run("checkpoint", "prune", writer.point / "run", "--keep", "1")
+        return sorted(os.listdir(writer.point / "run"))
+
+    writer = rig.stager("writer")
+    for name in "12":
+        save(writer, name, 2 * MIB)
+    harness.run("flush", writer.point)
+    rig.store.reset(NO_UPLOADS)
+    for name in "34":
+        save(writer, name, 2 * MIB)
+    assert left_by_prune() == ["2", "3", "4"]
+    rig.store.reset(NEAR)
+    writer.crash()
+    harness.run("flush", writer.point)
+    assert left_by_prune() == ["4"]
