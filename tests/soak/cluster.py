@@ -6,7 +6,7 @@ from typing import Any
 
 from harness.deployment import Deployment, Shard
 from harness.local import write_config
-from harness.process import Process
+from harness.process import Mount, Process
 from harness.program import HangError, Program
 from harness.sandbox import tool
 from harness.waiting import HarnessError, NotYetError, expect, retry
@@ -15,6 +15,8 @@ from .host import Host, make_bridge
 
 NODES = 4
 PORT = 7420
+MEMBERS = 2
+GROUP = ("--cache-group", "soak", "--cache-allow-remote")
 
 
 class Node(Process):
@@ -39,6 +41,21 @@ class Node(Process):
         return sorted((self.data / "log/entries").glob("*.log"))
 
 
+class Member(Mount):
+    """A mount on a host of its own, which holds most of the cache group and stages all files."""
+
+    def __init__(self, folder: Path, number: int, address: str) -> None:
+        self.host = Host(folder, NODES + number)
+        self.cache = self.host.disk / "cache"
+        self.staging = self.host.disk / "staging"
+        point = folder / f"member{number}"
+        flags = [*GROUP, "--machine", self.host.name]
+        flags += ["--local-cache", str(self.cache), "--local-cache-size", "64M"]
+        flags += ["--staging", str(self.staging), "--staged", "/", "--staged-copies", "2"]
+        command = self.host.command(folder / "pando", "mount", address, point, *flags)
+        super().__init__(command, point.with_suffix(".log"), point)
+
+
 class Cluster(Deployment):
     def __init__(self, folder: Path) -> None:
         super().__init__(folder, Program(folder / "pando"))
@@ -47,6 +64,12 @@ class Cluster(Deployment):
         self.nodes = [Node(folder, number + 1) for number in range(NODES)]
         self.servers = dict(enumerate(self.nodes, 1))
         self.address = ",".join(node.address for node in self.nodes)
+        self.members = [Member(folder, number + 1, self.address) for number in range(MEMBERS)]
+
+    def start_members(self) -> None:
+        for member in self.members:
+            member.start()
+            self.mounts[member.point] = member
 
     def start_founder(self) -> None:
         """Starts the first node. It keeps this configuration until it is replaced."""

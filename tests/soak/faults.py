@@ -8,6 +8,8 @@ import re
 import shutil
 import time
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from random import Random
@@ -29,6 +31,7 @@ CLOCK_OFFSETS_SECONDS = (25_000 * DAY_SECONDS, 3600, 20, -20, -3600, -4000 * DAY
 CLOCK_TOLERANCE_SECONDS = 60
 LEADER_SHARE = 0.7
 MOUNT_RESTARTS = 5
+STAGED_BYTES = 10 << 20
 # Earlier kernels cannot repeat the calls that a mount's worker has left open.
 RESENDING_KERNEL = [6, 9]
 
@@ -271,10 +274,61 @@ def kill_mount(context: FaultContext) -> None:
             mount.crash()
 
 
+def fail_member(context: FaultContext) -> None:
+    member = context.random.choice(context.cluster.members)
+    action = context.variant(["kill", "pause", "cut", "damage"])
+    context.log(f"{action} {member.point.name} of the cache group")
+    if action == "kill":
+        member.kill()
+        context.hold()
+        member.start()
+    elif action == "pause":
+        member.pause()
+        context.hold()
+        member.resume()
+    elif action == "cut":
+        member.host.cut([CLIENT_IP], incoming=True, outgoing=True)
+        context.hold()
+        member.host.reconnect()
+    else:
+        for piece in member.cache.glob("*/pieces/*/*"):
+            with suppress(FileNotFoundError), piece.open("r+b") as file:
+                file.seek(context.random.randrange(piece.stat().st_size or 1))
+                file.write(b"damage")
+        context.hold()
+
+
+def lose_staging(context: FaultContext) -> None:
+    """A member closes a file while the store hangs, and is then lost with its staging folder."""
+    cluster = context.cluster
+    writer = context.random.choice(cluster.members)
+    content = context.random.randbytes(STAGED_BYTES)
+    with ThreadPoolExecutor(1) as pool:
+        held = pool.submit(hold_opens, cluster.objects, context.hold_seconds, lambda: True)
+        (writer.point / "staged-probe").write_bytes(content)
+        writer.kill()
+        lost = [segment.name for segment in writer.staging.glob("*/*/*")]
+        shutil.rmtree(writer.staging)
+        context.log(f"lose {writer.point.name} with {len(lost)} staged segments")
+        held.result()
+    probe = context.points[0] / "staged-probe"
+    cluster.program.run("flush", probe)
+    if probe.read_bytes() != content:
+        raise HarnessError("a file that was closed with two copies has other bytes")
+    probe.unlink()
+    # The collector removes the file of an interrupted upload only when it is old.
+    for name in lost:
+        for unfinished in cluster.objects.glob(f"*/??/{name}#*"):
+            os.utime(unfinished, (0, 0))
+    writer.start()
+
+
 # The first round has this order: a drain while there is one shard, the rest with two.
 FAULTS: dict[str, Callable[[FaultContext], None]] = {
     "drain": drain,
     "split": split,
+    "lose-staging": lose_staging,
+    "member": fail_member,
     "kill": kill,
     "pause": pause,
     "cut": cut,

@@ -14,7 +14,7 @@ from harness.program import FAR_STORE
 from harness.waiting import HarnessError, NotYetError, expect, retry
 
 from . import checks
-from .cluster import Cluster
+from .cluster import GROUP, Cluster
 from .faults import FAULTS, FaultContext
 from .features import oracle
 from .features.model import TOPS
@@ -91,8 +91,10 @@ class Run:
         cluster = self._cluster
         cluster.start_founder()
         first, *others = self._points
-        deferring = cluster.mount_at(first, "--async-names", env=FAR_STORE)
-        mounts = [deferring, *map(cluster.mount_at, others)]
+        cluster.start_members()
+        group = (*GROUP, "--cache-memory", "16M")
+        mounts = [cluster.mount_at(first, "--async-names", *group, env=FAR_STORE)]
+        mounts += [*(cluster.mount_at(point, *group) for point in others), *cluster.members]
         self._features.set_up()
         workers = make_workers(self._points, self._seed) | {"features": self._features}
         load = Load(self._journals, workers)
