@@ -144,7 +144,9 @@ impl KeeperConnection {
         let sockets = String::from_utf8_lossy(&sockets);
         let names = sockets.lines().filter_map(|line| Some(line.split_once(" @")?.1));
         let names: BTreeSet<&str> = names.filter(|name| name.starts_with(&prefix)).collect();
-        names.into_iter().find_map(|name| KeeperConnection::connect(name, mount.owner?).ok())
+        let keepers = names.into_iter().filter_map(|name| KeeperConnection::connect(name, mount.owner?).ok());
+        // The keeper of a mount that has just ended may still listen under the same device number.
+        keepers.min_by_key(|keeper| keeper.summary.point != mount.point.as_os_str())
     }
 
     fn connect(name: &str, owner: u32) -> io::Result<KeeperConnection> {
