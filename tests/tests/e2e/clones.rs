@@ -163,7 +163,12 @@ fn next_clone_removes_the_leftovers_of_a_killed_clone() {
     let (source, target) = (tree.to_str().unwrap(), copy.to_str().unwrap());
     let mut interrupted = 0;
     for delay in 0..12 {
+        let before = names(root);
         let mut child = Command::new(binary()).args(["clone", source, target]).spawn().unwrap();
+        // The delay counts from the clone's first change, because a busy machine starts it late.
+        while names(root).is_subset(&before) && child.try_wait().unwrap().is_none() {
+            sleep(Duration::from_millis(1));
+        }
         sleep(Duration::from_millis(delay * 8));
         let _ = child.kill();
         if !child.wait().unwrap().success() {
