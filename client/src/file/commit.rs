@@ -73,13 +73,24 @@ impl Files {
         if !handle.mode.write {
             return Ok(());
         }
-        handle.report_failure()?;
         let file = &handle.file;
+        // The last close drops uncommitted bytes, so it tries again: the outage may be over.
+        if let Err(error) = handle.report_failure()
+            && !self.is_worth_a_retry(file, &error)
+        {
+            return Err(error);
+        }
         file.with(|state| state.writes_are_complete(Some(id)));
         if !file.is_clean() && !self.table.is_orphan(file.inode) && !self.close_later(file) {
             handle.mark_reported(self.commit(file).await)?;
         }
         self.losses.check_writer(&handle)
+    }
+
+    /// Whether the bytes of a failed commit are all still here, and only a server was missing.
+    fn is_worth_a_retry(&self, file: &OpenFile, error: &FsError) -> bool {
+        let has_bytes = file.with(|state| !state.is_clean() && !state.lost);
+        has_bytes && error.errno == Errno::EIO && !self.table.is_orphan(file.inode)
     }
 
     /// Schedules a background commit of a small file, if the file was created in a delegated

@@ -434,6 +434,23 @@ async fn failed_upload_is_reported_once_per_handle_and_retried() {
     }
 }
 
+#[tokio::test]
+async fn close_after_a_failed_writeback_tries_again() {
+    for (size, is_over) in [(20_000, true), (6 * MIB, true), (20_000, false), (6 * MIB, false)] {
+        let setup = setup(64 * MIB).await;
+        let handle = setup.create(1).await;
+        let data = Random::new(1).bytes(size);
+        setup.write(handle, 0, &data).await;
+        setup.faults.inject(StoreOperation::Put, Fault::Deny, u32::MAX);
+        assert!(setup.files.commit(&setup.files.table.find(InodeId(1)).unwrap()).await.is_err());
+        if is_over {
+            setup.faults.clear();
+        }
+        assert_eq!(setup.close(handle).await.is_ok(), is_over);
+        assert!(setup.read_elsewhere(1).await == if is_over { data } else { Vec::new() });
+    }
+}
+
 /// Two running batches make the third file wait, while memory reclaim tries to upload its blocks.
 #[tokio::test(flavor = "multi_thread")]
 async fn block_waiting_for_the_packer_survives_reclaim() {
