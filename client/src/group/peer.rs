@@ -125,7 +125,10 @@ impl CacheGroup {
         let mut wire = MemberWire { link, patience };
         wire.send(&MemberRequest::Hello { scope: self.scope.clone(), to: peer.id }, &[]).await?;
         let mut answer = wire.receive().await?;
-        wire.link.check_user(&self.access)?;
+        // A member that declines hangs up, and its socket then has no user.
+        if answer != MemberAnswer::Declined {
+            wire.link.check_user(&self.access)?;
+        }
         if answer == MemberAnswer::Waiting {
             answer = final_answer(&mut wire).await?;
         }
