@@ -5,9 +5,11 @@ import random
 import statistics
 import subprocess
 import sys
+import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from pathlib import Path
 
 import harness
 from far.store import FAR, NEAR, Distance
@@ -54,6 +56,14 @@ def shuffled_epoch(mounts, files, seed):
         list(pool.map(work, range(2 * len(mounts))))
 
 
+def epoch_from_own_caches(rig, files):
+    """The floor of a group's epoch: no byte comes from another process."""
+    caches = [rig.folder / f"whole-{number}" for number in range(4)]
+    mounts = [rig.mount_service("--memory-max", "128M", "--local-cache", cache) for cache in caches]
+    shuffled_epoch(mounts, files, 2)
+    return timed(shuffled_epoch, mounts, files, 2)
+
+
 def epoch():
     for file_kib in (128, 1024):
         with started() as rig:
@@ -68,6 +78,7 @@ def epoch():
                 seconds = timed(shuffled_epoch, mounts, files, 2)
                 load = f"second epoch, 384 MiB in files of {file_kib} KiB, {title}"
                 print(f"{load}: {seconds:.2f} s, {rig.fetched_mib()} MiB from the store")
+            print(f"  from caches that have it all: {epoch_from_own_caches(rig, files):.2f} s")
 
 
 def faults():
@@ -143,11 +154,23 @@ def time_of_save(rig, mount, size_mib):
     return closed - began, closed - written
 
 
+def writer_with_partner(rig, group, folder):
+    def member(name):
+        staging = ("--staging", folder / f"{name}.staging", "--staged", "/", "--staged-copies", "2")
+        return rig.mount_service("--cache-group", group, "--machine", name, *staging)
+
+    pair = [member("writer"), member("partner")]
+    wait_for_members(pair)
+    return pair[0]
+
+
 def save():
-    with started() as rig:
-        pair = [rig.stager(name, "--staged-copies", "2") for name in ("writer", "partner")]
-        wait_for_members(pair)
-        mounts = {"without staging": rig.mount_service(), "with two copies": pair[0]}
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as memory, started() as rig:
+        mounts = {
+            "without staging": rig.mount_service(),
+            "with two copies on disk": writer_with_partner(rig, "disk", rig.folder),
+            "with two copies in memory": writer_with_partner(rig, "memory", Path(memory)),
+        }
         for size_mib in (64, 512):
             rounds = [[time_of_save(rig, m, size_mib) for m in mounts.values()] for _ in range(3)]
             for title, *times in zip(mounts, *rounds, strict=True):

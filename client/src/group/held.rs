@@ -5,7 +5,7 @@
 
 pub(crate) mod disk;
 mod index;
-mod memory;
+pub(super) mod memory;
 
 use std::fs::File;
 use std::io::{self, ErrorKind};
@@ -21,15 +21,15 @@ use pando_types::cache_group::message::{BlockChecks, PieceHeader, PieceId, Piece
 use parking_lot::{Mutex, RwLock};
 use tokio_util::sync::CancellationToken;
 
-use self::disk::PieceDisk;
+use self::disk::{DiskQueue, PieceDisk};
 use self::index::{PieceIndex, Tier};
-use self::memory::LazyPiece;
+use self::memory::{LazyPiece, PagePipe};
 use super::blocks::{self, PieceBlocks, mask};
 use super::flights::NoBlocks;
 use crate::cache::local::is_shortage;
 
 pub(crate) struct HeldPieces {
-    pub(super) disk: Option<PieceDisk>,
+    disk: Option<PieceDisk>,
     index: Mutex<PieceIndex>,
     /// Pieces that were damaged, or that the kernel has taken.
     pub(super) lost: AtomicU64,
@@ -51,6 +51,12 @@ pub(super) struct HeldPiece {
 pub(super) struct PieceReservation {
     pieces: Arc<HeldPieces>,
     piece: Arc<HeldPiece>,
+}
+
+/// Blocks that can go to a socket without a copy.
+pub(super) enum UncheckedBlocks<'a> {
+    File { file: File, reads: &'a DiskQueue },
+    Pages(PagePipe),
 }
 
 impl HeldPiece {
@@ -184,13 +190,17 @@ impl HeldPieces {
         checked.map_err(|error| self.note_failure(piece, &error))
     }
 
-    /// The file, if it has the whole range. Its bytes are not checked.
-    pub(super) async fn open(&self, range: PieceRange) -> Option<(File, BlockChecks)> {
+    /// `None` unless the whole range is held.
+    pub(super) async fn open(&self, range: PieceRange) -> Option<(UncheckedBlocks<'_>, BlockChecks)> {
         let piece = self.find(range).filter(|piece| mask(range.blocks()) & !piece.covered() == 0)?;
-        let (disk, path) = self.file_of(&piece)?;
+        let Some((disk, path)) = self.file_of(&piece) else {
+            let (pipe, checks) = PagePipe::open(piece, range.blocks()).ok()?;
+            return Some((UncheckedBlocks::Pages(pipe), checks));
+        };
         let opening = piece.clone();
         let opened = disk.reads.run(move || disk::open(&path, &opening, range.blocks())).await;
-        opened.inspect_err(|error| _ = self.note_failure(&piece, error)).ok()
+        let (file, checks) = opened.inspect_err(|error| _ = self.note_failure(&piece, error)).ok()?;
+        Some((UncheckedBlocks::File { file, reads: &disk.reads }, checks))
     }
 
     pub(super) fn note_failure(&self, piece: &Arc<HeldPiece>, error: &io::Error) -> NoBlocks {

@@ -21,6 +21,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
 use super::flights::{NoBlocks, Obtained};
+use super::held::UncheckedBlocks;
 use super::held::disk::offset_of;
 use super::members::PAUSE_MAX;
 use super::peer::IDLE_MAX;
@@ -131,7 +132,7 @@ impl CacheGroup {
         let BlockRequest { range, role, retry, .. } = request;
         // After damage this member checks the piece itself, and drops it if the fault is here.
         let may_send_unchecked = retry != Some(RetryCause::Damage) && role != AskedAs::Stager && !self.is_critical();
-        if may_send_unchecked && self.send_file(wire, range).await? {
+        if may_send_unchecked && self.send_unchecked(wire, range).await? {
             return Ok(());
         }
         match while_waiting(wire, self.obtain(range, role)).await? {
@@ -143,15 +144,20 @@ impl CacheGroup {
         }
     }
 
-    /// Returns false if the blocks cannot go straight from the disk to the socket.
-    async fn send_file(&self, wire: &mut MemberWire, range: PieceRange) -> io::Result<bool> {
-        let (Some(disk), Some(_)) = (&self.held.disk, wire.link.plain()) else { return Ok(false) };
-        let Some((file, checks)) = while_waiting(wire, self.held.open(range)).await? else { return Ok(false) };
+    /// Returns false if the blocks cannot go straight from the disk or the memory to the socket.
+    async fn send_unchecked(&self, wire: &mut MemberWire, range: PieceRange) -> io::Result<bool> {
+        if wire.link.plain().is_none() {
+            return Ok(false);
+        }
+        let Some((held, checks)) = while_waiting(wire, self.held.open(range)).await? else { return Ok(false) };
         let start = offset_of(range.blocks().start);
         let length = blocks::length(range.piece, range.blocks(), checks.segment_bytes) as u64;
         self.counters.sent_bytes.fetch_add(length, Relaxed);
         wire.send(&MemberAnswer::Blocks { checks, store_bytes: 0 }, &[]).await?;
-        let sent = wire.send_file(file, start..start + length, &disk.reads).await;
+        let sent = match held {
+            UncheckedBlocks::File { file, reads } => wire.send_file(file, start..start + length, reads).await,
+            UncheckedBlocks::Pages(pipe) => wire.send_pages(pipe).await,
+        };
         if let Err(error) = &sent
             && error.raw_os_error() == Some(nix::libc::EIO)
             && let Some(piece) = self.held.find(range)

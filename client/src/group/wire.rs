@@ -24,6 +24,7 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 
 use super::held::disk::DiskQueue;
+use super::held::memory::PagePipe;
 use crate::memory::budget::Budget;
 
 /// A member that shows no progress for this long has failed. A read may meet it twice: itself, and
@@ -107,6 +108,15 @@ impl MemberWire {
                 Ok(start)
             };
             range.start = disk.run(send).await?;
+        }
+        Ok(())
+    }
+
+    /// Sends from this member's memory without a copy. The connection must be plain.
+    pub async fn send_pages(&mut self, mut pipe: PagePipe) -> io::Result<()> {
+        let socket = self.link.plain().expect("the caller has checked that");
+        while !pipe.is_done() {
+            timeout(CONGESTION_MAX, socket.async_io(Interest::WRITABLE, || pipe.send_some(socket.as_fd()))).await??;
         }
         Ok(())
     }

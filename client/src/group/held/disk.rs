@@ -42,7 +42,7 @@ const FAILURE_PAUSE: Duration = Duration::from_secs(10);
 pub(crate) struct PieceDisk {
     pub(super) cache: Arc<DiskCache>,
     pub(super) member_id: MemberId,
-    pub(in crate::group) reads: DiskQueue,
+    pub(super) reads: DiskQueue,
     writes: DiskQueue,
     failed_at: Mutex<Option<Instant>>,
 }

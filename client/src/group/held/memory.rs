@@ -1,14 +1,19 @@
 //! A piece in memory that the kernel may take back at any moment, without asking (`MADV_FREE`).
 //!
-//! A page that it has taken reads as zeros. Invariant: the memory is only copied, never lent, and
-//! the caller checks the copy.
+//! A page that it has taken reads as zeros. Invariant: no Rust reference points into this memory.
+//! It is copied or sent, and whoever gets the bytes checks them.
 
 use std::io;
 use std::ops::Range;
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
+use std::sync::Arc;
 
 use memmap2::{Advice, MmapOptions, MmapRaw, UncheckedAdvice};
+use nix::errno::Errno;
+use nix::libc;
 use pando_segments::ReadBuffer;
-use pando_types::cache_group::message::{BLOCK_BYTES, PIECE_BYTES, PieceHeader, PieceId};
+use pando_types::cache_group::message::{BLOCK_BYTES, BlockChecks, PIECE_BYTES, PieceHeader, PieceId};
+use rustix::pipe::{PipeFlags, SpliceFlags, pipe_with, splice};
 
 use super::{HeldPiece, add_to_header, checks_of};
 use crate::group::blocks::{self, PieceBlocks};
@@ -19,6 +24,16 @@ pub(super) struct LazyPiece {
     mapping: MmapRaw,
 }
 
+/// Passes blocks to a socket without a copy: a pipe carries only references to their pages.
+pub(in crate::group) struct PagePipe {
+    piece: Arc<HeldPiece>,
+    read_end: OwnedFd,
+    write_end: OwnedFd,
+    /// The bytes of the piece that have not entered the pipe.
+    waiting: Range<usize>,
+    queued_bytes: usize,
+}
+
 impl LazyPiece {
     fn new(is_whole: bool) -> io::Result<LazyPiece> {
         let mapping = MmapRaw::from(MmapOptions::new().len(PIECE_BYTES as usize).no_reserve_swap().map_anon()?);
@@ -27,8 +42,12 @@ impl LazyPiece {
         mapping.advise(Advice::DontDump)?;
         mapping.advise(Advice::DontFork)?;
         if is_whole {
-            // Saves a fault for each page, from Linux 5.14 on.
+            // The kernel takes back a huge page in one step, so the job hardly waits for it. These
+            // are only hints, and the second needs Linux 5.14.
+            let _ = mapping.advise(Advice::HugePage);
             let _ = mapping.advise(Advice::PopulateWrite);
+            // The pages stay. With equal advice the mappings join again; a process has few of them.
+            let _ = mapping.advise(Advice::NoHugePage);
         }
         Ok(LazyPiece { header: PieceHeader::default(), mapping })
     }
@@ -41,6 +60,47 @@ impl LazyPiece {
         // SAFETY: both ranges have this length, and no thread writes while `self` is borrowed.
         unsafe { self.mapping.as_ptr().add(offset(first, length)).copy_to(buffer.bytes_mut().as_mut_ptr(), length) };
         Ok(PieceBlocks { piece, first, checks, bytes: buffer.into_bytes() })
+    }
+}
+
+impl PagePipe {
+    /// Fails without free descriptors, and in a sandbox that forbids vmsplice(2).
+    pub(super) fn open(piece: Arc<HeldPiece>, blocks: Range<u32>) -> io::Result<(PagePipe, BlockChecks)> {
+        let memory = piece.memory.read();
+        let lazy = memory.as_ref().expect("a piece with blocks has memory");
+        let checks = checks_of(&lazy.header, piece.id, blocks.clone())?;
+        drop(memory);
+        let length = blocks::length(piece.id, blocks.clone(), checks.segment_bytes);
+        let start = offset(blocks.start, length);
+        let (read_end, write_end) = pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK)?;
+        let mut pipe = PagePipe { piece, read_end, write_end, waiting: start..start + length, queued_bytes: 0 };
+        pipe.fill()?;
+        Ok((pipe, checks))
+    }
+
+    pub fn is_done(&self) -> bool {
+        self.queued_bytes == 0 && self.waiting.is_empty()
+    }
+
+    /// Sends what the socket takes at once.
+    pub fn send_some(&mut self, socket: BorrowedFd<'_>) -> io::Result<()> {
+        if self.queued_bytes == 0 {
+            self.fill()?;
+        }
+        self.queued_bytes -= splice(&self.read_end, None, socket, None, self.queued_bytes, SpliceFlags::NONBLOCK)?;
+        Ok(())
+    }
+
+    fn fill(&mut self) -> io::Result<()> {
+        let memory = self.piece.memory.read();
+        let mapping = &memory.as_ref().expect("a piece keeps its memory").mapping;
+        let start = mapping.as_mut_ptr().wrapping_add(self.waiting.start);
+        let pages = libc::iovec { iov_base: start.cast(), iov_len: self.waiting.len() };
+        // SAFETY: the range lies in the mapping. This is the pipe's write end, so it is only read.
+        let queued = unsafe { libc::vmsplice(self.write_end.as_raw_fd(), &pages, 1, libc::SPLICE_F_NONBLOCK) };
+        self.queued_bytes = Errno::result(queued)?.cast_unsigned();
+        self.waiting.start += self.queued_bytes;
+        Ok(())
     }
 }
 
@@ -67,4 +127,21 @@ fn offset(block: u32, length: usize) -> usize {
     let offset = block as usize * BLOCK_BYTES as usize;
     assert!(offset + length <= PIECE_BYTES as usize, "the blocks lie in the piece");
     offset
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn whole_and_partial_pieces_share_their_mappings() {
+        let pieces = Vec::from_iter((0..64).map(|number| LazyPiece::new(number % 2 == 0).unwrap()));
+        let has_piece = |line: &&str| {
+            let (start, end) = line.split_once(' ').unwrap().0.split_once('-').unwrap();
+            let range = usize::from_str_radix(start, 16).unwrap()..usize::from_str_radix(end, 16).unwrap();
+            pieces.iter().any(|piece| range.contains(&piece.mapping.as_ptr().addr()))
+        };
+        let mappings = std::fs::read_to_string("/proc/self/maps").unwrap().lines().filter(has_piece).count();
+        assert!(mappings <= 16, "{mappings} mappings");
+    }
 }
