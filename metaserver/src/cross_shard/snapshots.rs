@@ -23,7 +23,7 @@ mod adoption;
 pub(crate) mod at_home;
 mod overdue;
 
-pub(crate) use adoption::{adopt_changes, list, list_finished, read_interim_changes, run_home};
+pub(crate) use adoption::{adopt_changes, list, list_finished, read_interim_changes, run_home, send_deletions};
 pub(crate) use overdue::{mark_overdue, read_overdue};
 
 use super::removed::is_removed;

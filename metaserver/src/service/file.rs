@@ -153,6 +153,8 @@ async fn change(node: &LocalNode, caller: &Caller, epoch: MapEpoch, request: App
             if reply == Reply::Done {
                 Box::pin(cross_shard::snapshots::announce_deletion(node, &leader.replica)).await;
             }
+            // Also after ENOENT, which an earlier try may have caused.
+            Box::pin(cross_shard::snapshots::send_deletions(node, &leader.replica, directory)).await?;
             Ok(reply)
         }
         Command::Adopt { directory } if !is_retry && leader.is_changed_by_others(directory, envelope.op.session) => {

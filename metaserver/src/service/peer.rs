@@ -73,7 +73,7 @@ pub(super) async fn dispatch(node: &LocalNode, caller: &Caller, request: PeerReq
         PeerRequest::EndEpoch(request) => answer(request, |r| merges::end_epoch(node, r.epoch).boxed()).await,
         PeerRequest::ReadSlotLinks(request) => answer(request, |r| node.slot_links(r).boxed()).await,
         PeerRequest::ReadInterimChanges(request) => {
-            answer(request, |r| snapshots::read_interim_changes(node, r.shard).boxed()).await
+            answer(request, |r| snapshots::read_interim_changes(node, r).boxed()).await
         }
         PeerRequest::ListFinishedSnapshots(request) => {
             answer(request, |r| snapshots::list_finished(node, r.of).boxed()).await

@@ -36,6 +36,8 @@ pub async fn run_scenario(scenario: &str, world: Arc<World>) {
         "new_maps" => costs::new_maps(world).await,
         "unfragment" => unfragment::under_faults(world).await,
         "long_outage" => interim::long_outage(world).await,
+        "deletion_before_outage" => interim::deletion_before_outage(world).await,
+        "abandoned_at_home" => interim::abandoned_at_home(world).await,
         "overdue" => overdue::coordinator_dies(world).await,
         "interim" => interim::under_faults(world).await,
         "copied_session" => garbage::copied_session(world).await,
@@ -63,6 +65,12 @@ fn sessions_outlast_an_outage_that_their_leader_survives() {
 fn snapshots_go_on_while_shard_0_is_down_and_stay_the_same() {
     run_seeds("mounts/interim", 5);
     run_seeds("mounts/long_outage", 2);
+}
+
+#[test]
+fn deleted_snapshot_does_not_come_back_when_shard_0_fails_or_returns() {
+    run_seeds("mounts/deletion_before_outage", 1);
+    run_seeds("mounts/abandoned_at_home", 1);
 }
 
 #[test]

@@ -50,23 +50,32 @@ pub fn unnamed_snapshots(view: &impl View, shard: ShardId) -> Result<Vec<Snapsho
     Ok(unnamed)
 }
 
-/// The oldest changes whose home is this shard. They end before a snapshot that is being made.
-pub fn interim_changes(view: &impl View, shard: ShardId, limit: usize) -> Result<Vec<InterimChange>, ReadError> {
+/// The changes of a home that shard 0 can adopt now.
+#[derive(Debug, Default)]
+pub struct AdoptableChanges {
+    /// The oldest first. They end before a snapshot that has no name.
+    pub changes: Vec<InterimChange>,
+    /// Further changes follow that snapshot.
+    pub is_blocked: bool,
+}
+
+/// The oldest changes whose home is this shard.
+pub fn interim_changes(view: &impl View, shard: ShardId, limit: usize) -> Result<AdoptableChanges, ReadError> {
     let interim = interim_snapshots(view, shard)?;
     let owned = slots(view, shard)?;
     let mut changed = Vec::from_iter(interim.made.keys().chain(&interim.deleted).copied());
     changed.retain(|snapshot| owned.has(snapshot.directory.slot()));
     changed.sort_unstable();
     let mut changes = Vec::new();
-    for snapshot in changed.into_iter().take(limit) {
+    for snapshot in changed.iter().copied().take(limit) {
         let key = home_snapshot::key(snapshot);
         changes.push(match (interim.made.get(&snapshot), view.get(&key)?) {
             (None, _) => InterimChange::Deleted(snapshot),
             (Some(uid), Some(value)) => InterimChange::Made { named: home_snapshot::decode(&key, &value)?, uid: *uid },
-            (Some(_), None) => break,
+            (Some(_), None) => return Ok(AdoptableChanges { changes, is_blocked: changed.last() != Some(&snapshot) }),
         });
     }
-    Ok(changes)
+    Ok(AdoptableChanges { changes, is_blocked: false })
 }
 
 /// The command that gives another shard the list of shard 0; in the state of that.

@@ -93,6 +93,8 @@ pub struct ListFinishedSnapshots {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadInterimChanges {
     pub shard: ShardId,
+    /// The request fails if a split has moved one of them away.
+    pub slots: Vec<SlotId>,
 }
 
 /// Carries an encoded message between two replicas of a shard.

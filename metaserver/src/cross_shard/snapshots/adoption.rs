@@ -1,7 +1,8 @@
 //! Keeps shard 0 and the homes of snapshots in agreement: names go out, interim changes come back.
 //!
-//! Invariant: before shard 0 answers about a directory, it adopts the changes of its home. So a
-//! client finds its own snapshot when shard 0 has just returned.
+//! Invariants: before shard 0 answers about a directory, it adopts the changes of its home. So a
+//! client finds its own snapshot when shard 0 has just returned. And shard 0 acknowledges a change
+//! only when the home has it, because the home answers as soon as shard 0 fails.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,11 +12,13 @@ use futures::future::try_join_all;
 use pando_engine::{Kv, read};
 use pando_types::interim::{InterimChange, SnapshotAmendment};
 use pando_types::request::{ListFinishedSnapshots, ReadInterimChanges};
-use pando_types::{Errno, FeatureLevel, FsError, Generation, InodeId, NamedSnapshot, Reply, ShardId, Snapshots};
+use pando_types::{
+    Errno, FeatureLevel, FsError, Generation, InodeId, NamedSnapshot, Reply, ShardId, SlotId, Snapshots,
+};
 use tokio::time::{sleep, timeout};
 use tracing::debug;
 
-use super::{INTERVAL, SNAPSHOT_TIMEOUT, amend, announce_deletion, at_home, propose_ending};
+use super::{INTERVAL, SNAPSHOT_TIMEOUT, amend, announce_deletion, at_home, propose_ending, send};
 use crate::node::LocalNode;
 use crate::replica::Replica;
 use crate::replica::propose::own_envelope;
@@ -46,20 +49,29 @@ pub(crate) async fn list_finished(node: &LocalNode, directories: Vec<InodeId>) -
 
 /// Adopts what the homes of these directories have changed.
 pub(crate) async fn adopt_changes(node: &LocalNode, root: &Replica, directories: &[InodeId]) -> Result<(), FsError> {
-    let mut homes =
-        BTreeSet::from_iter(directories.iter().filter_map(|directory| node.shard_of(directory.slot()).ok()));
-    homes.retain(|home| *home != ShardId(0) && is_enabled(node));
-    let adopted = timeout(SNAPSHOT_TIMEOUT, try_join_all(homes.into_iter().map(|home| adopt_from(node, root, home))));
-    let adopted = Box::pin(adopted).await.unwrap_or_else(|_| Err(FsError::unavailable("the operation timed out")));
-    // The caller must not follow a redirect that is about the home.
-    adopted.map(drop).map_err(|error| if error.is_shard_down() { error } else { FsError::unavailable(error.detail) })
+    let mut homes: BTreeMap<ShardId, Vec<SlotId>> = BTreeMap::new();
+    for slot in BTreeSet::from_iter(directories.iter().map(|directory| directory.slot())) {
+        if let Ok(home) = node.shard_of(slot) {
+            homes.entry(home).or_default().push(slot);
+        }
+    }
+    homes.retain(|home, _| *home != ShardId(0) && is_enabled(node));
+    let adoptions = homes.into_iter().map(|(shard, slots)| adopt_from(node, root, ReadInterimChanges { shard, slots }));
+    ask_home(Box::pin(try_join_all(adoptions))).await
 }
 
-async fn adopt_from(node: &LocalNode, root: &Replica, shard: ShardId) -> Result<(), FsError> {
+async fn ask_home<T>(work: impl Future<Output = Result<T, FsError>>) -> Result<(), FsError> {
+    let done = timeout(SNAPSHOT_TIMEOUT, work).await;
+    let done = done.unwrap_or_else(|_| Err(FsError::unavailable("the operation timed out")));
+    // The caller must not follow a redirect that is about the home.
+    done.map(drop).map_err(|error| if error.is_shard_down() { error } else { FsError::unavailable(error.detail) })
+}
+
+async fn adopt_from(node: &LocalNode, root: &Replica, request: ReadInterimChanges) -> Result<(), FsError> {
     loop {
-        let changes = match node.leader(shard) {
-            Ok(_) => read_interim_changes(node, shard).await?,
-            Err(_) => node.ask_shard(shard, ReadInterimChanges { shard }).await?,
+        let changes = match node.leader(request.shard) {
+            Ok(_) => read_interim_changes(node, request.clone()).await?,
+            Err(_) => node.ask_shard(request.shard, request.clone()).await?,
         };
         if changes.is_empty() {
             return Ok(());
@@ -77,8 +89,41 @@ async fn adopt_from(node: &LocalNode, root: &Replica, shard: ShardId) -> Result<
 }
 
 /// Answers a [`ReadInterimChanges`].
-pub(crate) async fn read_interim_changes(node: &LocalNode, shard: ShardId) -> Result<Vec<InterimChange>, FsError> {
-    node.leading_replica(shard)?.read(|view| read::interim_changes(view, shard, BATCH_MAX)).await
+pub(crate) async fn read_interim_changes(
+    node: &LocalNode,
+    request: ReadInterimChanges,
+) -> Result<Vec<InterimChange>, FsError> {
+    let ReadInterimChanges { shard, slots } = request;
+    let home = node.leading_replica(shard)?;
+    // A snapshot that has failed hides the later changes until it is removed.
+    for _ in 0..2 {
+        let state = home.read(|view| Ok((read::slots(view, shard)?, read::interim_changes(view, shard, BATCH_MAX)?)));
+        let (owned, adoptable) = state.await?;
+        if !slots.iter().all(|slot| owned.has(*slot)) {
+            return Err(at_home::moving());
+        }
+        if !adoptable.is_blocked {
+            return Ok(adoptable.changes);
+        }
+        at_home::remove_abandoned(node, &home).await?;
+    }
+    Err(FsError::unavailable(format!("shard {shard} has not removed an unfinished snapshot yet")))
+}
+
+/// Makes sure that the home of a directory knows of all deletions so far.
+pub(crate) async fn send_deletions(node: &LocalNode, root: &Replica, directory: InodeId) -> Result<(), FsError> {
+    let home = node.shard_of(directory.slot())?;
+    if home == ShardId(0) || !is_enabled(node) {
+        return Ok(());
+    }
+    let list = root.read(|view| read::list_command(view)).await?;
+    let request = ReadInterimChanges { shard: home, slots: vec![directory.slot()] };
+    let sending = async {
+        send(node, home, &list).await?;
+        // This fails if a split or a merge has given the directory another home meanwhile.
+        adopt_from(node, root, request).await
+    };
+    ask_home(Box::pin(sending)).await
 }
 
 /// Gives a home the name of a whole snapshot. Returns false if it has given that name itself.
@@ -130,7 +175,7 @@ pub(crate) async fn run_home(node: Arc<LocalNode>) {
 async fn catch_up(node: &LocalNode, home: &Replica) -> Result<bool, FsError> {
     let failed = |error| home.read_error(error);
     let mut unnamed = read::unnamed_snapshots(&home.kv.view(), home.shard).map_err(failed)?;
-    let changes = read::interim_changes(&home.kv.view(), home.shard, 1).map_err(failed)?;
+    let changes = read::interim_changes(&home.kv.view(), home.shard, 1).map_err(failed)?.changes;
     if unnamed.is_empty() && changes.is_empty() {
         return Ok(true);
     }

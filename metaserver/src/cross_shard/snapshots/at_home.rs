@@ -121,6 +121,6 @@ async fn propose(home: &Replica, envelope: Envelope) -> Result<Reply, FsError> {
     }
 }
 
-fn moving() -> FsError {
+pub(super) fn moving() -> FsError {
     FsError::unavailable("the directory is moving to another shard")
 }

@@ -8,7 +8,9 @@ use std::time::Duration;
 use futures::future::join_all;
 use pando_engine::{Kv, read};
 use pando_types::command::NewNode;
-use pando_types::{Errno, FileName, InodeId, ShardId, Snapshot};
+use pando_types::interim::{InterimChange, SnapshotAmendment};
+use pando_types::request::{Answer, ReadInterimChanges, TakePart};
+use pando_types::{Command, Errno, FileName, InodeId, NodeId, ShardId, Snapshot};
 use tokio::time::{Instant, sleep};
 
 use super::cluster::SimCluster;
@@ -98,6 +100,49 @@ pub async fn long_outage(world: Arc<World>) {
     assert_eq!(meta.snapshots_of_directories(Vec::new()).await.unwrap().len(), count + 1);
 }
 
+/// Shard 0 fails in each millisecond of a deletion.
+pub async fn deletion_before_outage(world: Arc<World>) {
+    let cluster = SimCluster::start(world.clone(), 6, 6).await;
+    let mut tree = Tree::new(&cluster, [1, 3], 0).await;
+    let away = world.map().await.shards[0].replicas.clone();
+    for delay_ms in (0..24).step_by(2) {
+        let doomed = name(&format!("s{delay_ms}"));
+        tree.mount.meta.create_snapshot(tree.directories[0], doomed.clone(), 0).await.unwrap();
+        let snapshot = tree.list().await[&doomed];
+        let fail = async {
+            sleep(Duration::from_millis(delay_ms)).await;
+            cut_off(&world, &away, &[]);
+            sleep(Duration::from_secs(1)).await;
+            away.iter().for_each(|node| world.crash(*node));
+        };
+        tokio::join!(tree.delete(doomed, snapshot), fail);
+        tree.list().await;
+        faults::repair_all(&world).await;
+        sleep(Duration::from_secs(12)).await;
+    }
+}
+
+/// What shard 0 would adopt, if the home has an abandoned snapshot and a whole one after it.
+pub async fn abandoned_at_home(world: Arc<World>) {
+    let cluster = SimCluster::start(world.clone(), 6, 6).await;
+    let tree = Tree::new(&cluster, [1, 3], 0).await;
+    let [directory, elsewhere] = tree.directories;
+    let shard = ShardId(1);
+    let home = address(world.leader(shard).await);
+    world.map().await.shards[0].replicas.iter().for_each(|node| world.crash(*node));
+    sleep(Duration::from_secs(12)).await;
+    tree.list().await;
+    let command = Command::AmendSnapshots(Box::new(SnapshotAmendment::Begin { directory, uid: None }));
+    world.ask_leader(shard, TakePart { shard, command }).await;
+    tree.mount.meta.create_snapshot(directory, name("whole"), 0).await.unwrap();
+
+    let answer = world.ask(&home, ReadInterimChanges { shard, slots: vec![directory.slot()] }).await.unwrap();
+    let changes = Vec::<InterimChange>::from_response(answer).unwrap();
+    assert!(matches!(changes[..], [InterimChange::Deleted(_), InterimChange::Made { .. }]), "{changes:?}");
+    let refusal = world.ask(&home, ReadInterimChanges { shard, slots: vec![elsewhere.slot()] }).await.unwrap_err();
+    assert!(refusal.detail.contains("moving"), "{refusal}");
+}
+
 async fn check_speed_in_outage(world: &Arc<World>, tree: &mut Tree) {
     let mut time_of_steps = async || {
         let begun = Instant::now();
@@ -122,13 +167,7 @@ async fn outage(world: &Arc<World>) {
     if random.one_in(2) {
         away.iter().skip(random.below(2) as usize).for_each(|node| world.crash(*node));
     } else {
-        let others = world.nodes().into_iter().filter(|node| !away.contains(node)).map(address);
-        for other in others.chain([0, 1].map(|number| format!("{MOUNT}-{number}"))) {
-            for node in away.iter().copied().map(address) {
-                world.net.cut(&node, &other);
-                world.net.cut(&other, &node);
-            }
-        }
+        cut_off(world, &away, &[0, 1].map(|number| format!("{MOUNT}-{number}")));
     }
     sleep(Duration::from_millis(random.between(3000, 11_000))).await;
     let node = *random.pick(&world.nodes());
@@ -139,6 +178,17 @@ async fn outage(world: &Arc<World>) {
     faults::repair_all(world).await;
     if random.one_in(2) {
         faults::reshape(world).await;
+    }
+}
+
+/// Separates some nodes from the other nodes, and from these mounts.
+fn cut_off(world: &World, away: &[NodeId], mounts: &[String]) {
+    let others = world.nodes().into_iter().filter(|node| !away.contains(node)).map(address);
+    for other in others.chain(mounts.iter().cloned()) {
+        for node in away.iter().copied().map(address) {
+            world.net.cut(&node, &other);
+            world.net.cut(&other, &node);
+        }
     }
 }
 
@@ -180,11 +230,16 @@ impl Tree {
         let old = self.random.pick(&Vec::from_iter(self.kept.keys().cloned())).clone();
         self.check_content(&self.kept[&old]).await;
         if self.random.one_in(2) {
-            let deleted = meta.delete_snapshot(self.directories[0], old.clone()).await.map_err(|error| error.errno);
-            assert!(matches!(deleted, Ok(()) | Err(Errno::ENOENT)), "{deleted:?}");
-            self.deleted.insert(self.kept.remove(&old).unwrap().0);
+            let (snapshot, _) = self.kept.remove(&old).unwrap();
+            self.delete(old, snapshot).await;
         }
         true
+    }
+
+    async fn delete(&mut self, name: FileName, snapshot: Snapshot) {
+        let deleted = self.mount.meta.delete_snapshot(self.directories[0], name).await.map_err(|error| error.errno);
+        assert!(matches!(deleted, Ok(()) | Err(Errno::ENOENT)), "{deleted:?}");
+        self.deleted.insert(snapshot);
     }
 
     async fn list(&self) -> BTreeMap<FileName, Snapshot> {
