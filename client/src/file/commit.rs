@@ -157,10 +157,12 @@ impl Files {
     }
 
     async fn commit_and_report(self: &Arc<Self>, file: &Arc<OpenFile>) -> Result<(), FsError> {
-        // An earlier failure of a background commit is not reported, because this attempt may
-        // succeed.
-        if !self.table.is_closing(file.inode) {
-            file.report_failure(&file.reported_by_name)?;
+        // An earlier failure is not reported if this attempt may still save all bytes.
+        if !self.table.is_closing(file.inode)
+            && let Err(error) = file.report_failure(&file.reported_by_name)
+            && !self.is_worth_a_retry(file, &error)
+        {
+            return Err(error);
         }
         if file.is_clean() {
             return Ok(());

@@ -105,6 +105,8 @@ pub(crate) struct Files {
     last_handle: Arc<AtomicU64>,
     pub(super) mount_state: MountState,
     pub(super) uploads: Arc<TransferWindow>,
+    /// One permit for each block that is copied to a new segment.
+    pub(super) copies: Semaphore,
     /// Files may be committed after their close.
     pub(super) async_close: bool,
     /// One permit for each closed file that is not committed yet.
@@ -163,6 +165,7 @@ impl Files {
             last_handle,
             mount_state: buffers.state.clone(),
             uploads,
+            copies: Semaphore::new(NEAR_UPLOADS as usize),
             async_close,
             closed: Arc::new(Semaphore::new(CLOSED_MAX as usize)),
             fetches,

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::stream::{self, StreamExt, TryStreamExt};
-use pando_segments::{SegmentError, Store};
+use pando_segments::{SegmentError, Store, Writer};
 use pando_types::limits::CHECKSUM_BLOCK_BYTES;
 use pando_types::{Attr, FileKind, FsError, InodeId, SegmentId, SessionId};
 use tokio::sync::mpsc;
@@ -159,6 +159,20 @@ impl Segments {
         Ok(found)
     }
 
+    /// Reads and verifies a whole segment of this client, to store it under another id.
+    pub(crate) async fn read_object(&self, id: SegmentId) -> Result<Vec<Bytes>, SegmentError> {
+        if let Some(disk) = self.disk(id) {
+            match rebuild_object(disk, id).await {
+                // The segment has moved to the store meanwhile.
+                Err(SegmentError::Missing { .. }) => {}
+                object => return object,
+            }
+        }
+        let object = rebuild_object(&self.store, id).await?;
+        count(&self.traffic.fetched, object.iter().map(Bytes::len).sum());
+        Ok(object)
+    }
+
     /// As [`Store::known_length`].
     pub(crate) fn known_length(&self, id: SegmentId) -> Option<u64> {
         let own = if id.is_foreign() {
@@ -236,6 +250,17 @@ impl Segments {
     pub(super) fn disk(&self, id: SegmentId) -> Option<&Store> {
         self.staging.as_ref()?.find(id)
     }
+}
+
+async fn rebuild_object(store: &Store, id: SegmentId) -> Result<Vec<Bytes>, SegmentError> {
+    let (owners, length) = store.owners(id).await?;
+    let mut data = store.read(id, 0..length).await?;
+    let mut writer = Writer::new();
+    for owner in owners {
+        let at = writer.push(owner.inode, owner.file_offset, data.split_to(owner.length as usize));
+        assert_eq!(at, u64::from(owner.segment_offset), "the owners of a segment have no gaps");
+    }
+    Ok(writer.finish().0)
 }
 
 async fn read_blocks(store: &Store, read: &SegmentRead) -> Result<(u64, Bytes), SegmentError> {

@@ -198,8 +198,8 @@ impl FileState {
         is_whole.then(|| self.content.inline().to_vec())
     }
 
-    /// Makes the changes of a failed commit pending again. That needs all its blocks in memory,
-    /// because they are uploaded again. Otherwise the bytes are lost.
+    /// Makes the changes of a failed commit pending again. A block that still counts as stored is
+    /// lost, because the servers delete the segments of a refused commit.
     pub(crate) fn requeue_commit(&mut self) {
         let Some(active) = self.active.take() else { return };
         let later = std::mem::replace(&mut self.pending, active.pending);

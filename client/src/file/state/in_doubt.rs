@@ -2,13 +2,14 @@
 //!
 //! A repeated append would double its bytes, and a repeated truncation would remove later writes of
 //! other clients. The client searches the file for the commit's data to learn if it was applied.
+//! A repeated commit never names the segments of the first: a server may have deleted them.
 
 use std::sync::Arc;
 
 use pando_types::SegmentId;
 use pando_types::request::Content;
 
-use crate::file::state::sealed::SealedBlock;
+use crate::file::state::sealed::{BlockStatus, SealedBlock};
 use crate::file::state::{ActiveCommit, FileState};
 
 impl FileState {
@@ -18,8 +19,17 @@ impl FileState {
         let evidence = self.active.as_ref().and_then(|active| self.evidence(active));
         match &mut self.active {
             Some(active) if evidence.is_some() => active.evidence = evidence,
-            _ => self.requeue_commit(),
+            _ => self.requeue_unanswered(),
         }
+    }
+
+    /// Makes the changes pending again. The next commit copies the stored blocks to new segments.
+    fn requeue_unanswered(&mut self) {
+        let Some(sequence) = self.active.as_ref().map(|active| active.sequence) else { return };
+        for block in self.sealed.blocks().iter().filter(|block| block.sequence <= sequence) {
+            block.advance(&[BlockStatus::Stored], BlockStatus::Failed);
+        }
+        self.requeue_commit();
     }
 
     /// Collects the evidence at once, because later writes may replace the commit's blocks.
@@ -80,7 +90,7 @@ impl FileState {
             self.content.forget(page.attr.version);
             active.into_iter().for_each(|active| self.finish(&active, page.attr.clone()));
         } else {
-            self.requeue_commit();
+            self.requeue_unanswered();
             self.observe(&page.attr);
         }
         if is_unknown {

@@ -29,7 +29,7 @@ pub(crate) enum BlockStatus {
     Storing,
     /// In its segment.
     Stored,
-    /// In memory or spilled. The last upload failed.
+    /// In memory or spilled, and the last upload failed. Or in a segment that a commit has used up.
     Failed,
 }
 
@@ -156,11 +156,17 @@ impl SealedBlock {
         self.put_at(location, true)
     }
 
+    /// The segment from which the block must be copied, because a commit has referred to it.
+    pub(crate) fn used_segment(&self) -> Option<SegmentLocation> {
+        let contents = self.lock();
+        contents.location.filter(|_| contents.commit_sent)
+    }
+
     fn put_at(&self, location: SegmentLocation, commit_sent: bool) -> Option<(Vec<(u64, ByteRun)>, MemoryGrant)> {
         let memory = {
             let mut contents = self.lock();
             contents.location = Some(location);
-            contents.commit_sent |= commit_sent;
+            contents.commit_sent = commit_sent;
             contents.memory.take()
         };
         self.status.send_replace(BlockStatus::Stored);

@@ -10,13 +10,16 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use pando_segments::Writer;
+use pando_segments::{SegmentError, Writer};
 use pando_types::{FsError, SegmentId};
 
+use super::MEMORY_WAIT_MAX;
 use crate::file::Files;
+use crate::file::losses::lost_bytes;
 use crate::file::open_file::OpenFile;
 use crate::file::state::sealed::{BlockStatus, SealedBlock, SegmentLocation};
 use crate::file::transfers::TransferPermit;
+use crate::memory::budget::Purpose;
 
 /// How often a block that waits for its upload checks whether memory is short.
 const SPILL_INTERVAL: Duration = Duration::from_millis(50);
@@ -41,6 +44,9 @@ impl Files {
     }
 
     async fn store_block(&self, file: &OpenFile, block: &Arc<SealedBlock>) -> Result<(), FsError> {
+        if let Some(used) = block.used_segment() {
+            return Box::pin(self.copy_block(file, block, used)).await;
+        }
         let Some(runs) = block.runs() else {
             // The block was spilled, and its last upload from the disk failed.
             return self.finish_spilled(block).await;
@@ -70,6 +76,30 @@ impl Files {
         }
         drop(permit);
         block.stored(location);
+        Ok(())
+    }
+
+    /// Stores a block once more, after its commit got no answer.
+    async fn copy_block(&self, file: &OpenFile, block: &SealedBlock, used: SegmentLocation) -> Result<(), FsError> {
+        let _turn = self.copies.acquire().await;
+        let id = self.metadata.segment_id(file.inode).await?;
+        let bytes = used.length.min(self.budget.limit_for(Purpose::Buffer));
+        let memory = self.take_memory(Purpose::Buffer, bytes, MEMORY_WAIT_MAX).await;
+        let _memory = memory.map_err(|timeout| FsError::unavailable(timeout.to_string()))?;
+        let object = match self.segments.read_object(used.segment).await {
+            Err(SegmentError::Missing { .. }) => {
+                file.with(|state| state.mark_lost());
+                self.failed(file, &lost_bytes());
+                return Err(lost_bytes());
+            }
+            object => object?,
+        };
+        if file.is_staged.load(Ordering::Relaxed) {
+            self.segments.stage(id, object, vec![file.inode]).await?;
+        } else {
+            self.segments.put(id, object).await?;
+        }
+        block.stored(SegmentLocation { segment: id, ..used });
         Ok(())
     }
 
