@@ -28,6 +28,16 @@ impl Client {
         Ok(self.with_all_local_changes(self.namespace.read_kept_names(parent, query).await?))
     }
 
+    /// See [`crate::Meta::read_names_in_outage`].
+    pub(crate) async fn read_names_in_outage(
+        &self,
+        parent: InodeId,
+        query: &ReadNames,
+    ) -> Vec<Result<Option<NamedInode>, FsError>> {
+        let results = self.meta().read_names_in_outage(parent, query).await;
+        Vec::from_iter(results.into_iter().map(|found| Ok(self.with_all_local_changes(vec![found?]).remove(0))))
+    }
+
     fn with_all_local_changes(&self, mut all: Vec<Option<NamedInode>>) -> Vec<Option<NamedInode>> {
         for found in all.iter_mut().flatten() {
             let (stored, is_ahead) = (found.attr.clone(), self.is_ahead(found.attr.inode));

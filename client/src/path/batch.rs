@@ -251,7 +251,7 @@ impl PathClient {
         }
         let (names, throughs): (Vec<_>, Vec<_>) = stored.into_iter().unzip();
         match self.find_stored(parent, names, content).await {
-            Ok(all) => children.extend(all.into_iter().map(|one| one.ok_or(Errno::ENOENT.into())).zip(throughs)),
+            Ok(all) => children.extend(all.into_iter().map(|one| one?.ok_or(Errno::ENOENT.into())).zip(throughs)),
             Err(error) => children.push((Err(error), throughs.concat())),
         }
         children
@@ -262,13 +262,20 @@ impl PathClient {
         parent: InodeId,
         names: Vec<FileName>,
         content: bool,
-    ) -> Result<Vec<Option<NamedInode>>, FsError> {
+    ) -> Result<Vec<Result<Option<NamedInode>, FsError>>, FsError> {
         let xattr = if self.user.is_root() { None } else { Some(XattrName::new(ACCESS_XATTR)?) };
         let query = ReadNames { names, content, xattr };
-        if content {
-            self.client.read_kept_names(parent, query).await
+        let together = if content {
+            self.client.read_kept_names(parent, query.clone()).await
         } else {
-            self.client.read_names(parent, query).await
+            self.client.read_names(parent, query.clone()).await
+        };
+        match together {
+            // Some of the names may not need that shard.
+            Err(error) if error.quoted_outage().is_some() && query.names.len() > 1 => {
+                Ok(Box::pin(self.client.read_names_in_outage(parent, &query)).await)
+            }
+            together => Ok(together?.into_iter().map(Ok).collect()),
         }
     }
 

@@ -22,6 +22,7 @@ use crate::limits::{
     CALLS_PARALLEL_MAX, CLOSE_STALL_MAX, CREATES_PER_STEP_MAX, ENTRIES_PER_PAGE, RUNTIME_THREADS, SIGNAL_INTERVAL,
     TRANSFER_BYTES, TRANSFERS_PARALLEL_MAX, UNWINDING_TIME,
 };
+use crate::outage_log::OutageLog;
 use crate::signals::{Interrupted, Signals};
 use crate::transport::{Destination, Listing, Outcomes, Shortcuts, Transport, as_path, complete, room_for};
 
@@ -31,6 +32,8 @@ pub(crate) struct ProcessRuntime {
     process: u32,
     /// When a signal has last ended a call.
     interrupted: Mutex<Option<Instant>>,
+    /// Set once the client is connected.
+    pub(crate) outages: Option<OutageLog>,
 }
 
 impl ProcessRuntime {
@@ -41,6 +44,7 @@ impl ProcessRuntime {
             runtime: ManuallyDrop::new(runtime),
             process: std::process::id(),
             interrupted: Mutex::default(),
+            outages: None,
         })
     }
 
@@ -67,6 +71,9 @@ impl ProcessRuntime {
             {
                 return Ok(result);
             }
+            if let Some(outages) = &self.outages {
+                outages.report(signals);
+            }
             if let Err(interrupted) = signals.check() {
                 self.note_interruption();
                 let _entered = self.runtime.enter();
@@ -80,6 +87,8 @@ impl ProcessRuntime {
 impl Drop for ProcessRuntime {
     fn drop(&mut self) {
         if !self.is_inherited() {
+            // The client goes before its runtime.
+            self.outages = None;
             // SAFETY: the field is not used again.
             unsafe { ManuallyDrop::take(&mut self.runtime) }.shutdown_background();
         }

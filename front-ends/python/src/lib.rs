@@ -12,6 +12,7 @@ mod convert;
 mod limits;
 mod mount_point;
 mod mounted;
+mod outage_log;
 mod session;
 mod signals;
 mod system_calls;

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 /// How often a long call lets Python handle signals such as Ctrl-C.
 pub(crate) const SIGNAL_INTERVAL: Duration = Duration::from_millis(100);
+/// How often a client without a mount repeats that its calls wait for the same shard.
+pub(crate) const OUTAGE_REPORT_INTERVAL: Duration = Duration::from_secs(60);
 /// The most threads of one call that make system calls on a mount.
 pub(crate) const THREADS_MAX: usize = 8;
 /// The most files that one call has open on a mount, far below the usual limit of 1,024.

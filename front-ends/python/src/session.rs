@@ -23,6 +23,7 @@ use crate::cluster::{self, ClusterTransport, ProcessRuntime};
 use crate::cluster_files::{ClusterFiles, entries};
 use crate::convert::{StatusFields, from_io, os_error, status_fields};
 use crate::limits::MEMORY_BYTES_DEFAULT;
+use crate::outage_log::OutageLog;
 use crate::signals::detached;
 use crate::transport::as_path;
 
@@ -83,8 +84,9 @@ impl ClusterSession {
         let config = ClientConfig { tls, memory_max, sync_names: true, ..ClientConfig::default() };
         let groups = getgroups().map_err(std::io::Error::from)?.into_iter().map(|gid| gid.as_raw()).collect();
         let user = User::new(geteuid().as_raw(), getegid().as_raw()).with_groups(groups);
-        let runtime = ProcessRuntime::start()?;
+        let mut runtime = ProcessRuntime::start()?;
         let client = wait(py, &runtime, Client::connect_as(address, config, tenant))?;
+        runtime.outages = Some(OutageLog::new(client.clone()));
         let paths = wait(py, &runtime, below(&client, &directory, user))?.with_umask(umask);
         Ok(ClusterSession { transport: Arc::new(ClusterTransport { client, paths, runtime }) })
     }

@@ -25,6 +25,17 @@ impl Signals {
         }
         if self.raised.borrow().is_some() { Err(Interrupted) } else { Ok(()) }
     }
+
+    /// Logs to the logger `pando`. That runs Python code, so a signal handler may raise in it.
+    pub(crate) fn warn(&self, message: &str) {
+        let log = |py: Python<'_>| {
+            let logger = py.import("logging")?.call_method1("getLogger", ("pando",))?;
+            logger.call_method1("warning", (message,)).map(drop)
+        };
+        if let Some(Err(raised)) = Python::try_attach(log) {
+            self.raised.borrow_mut().get_or_insert(raised);
+        }
+    }
 }
 
 pub(crate) fn detached<T: Send>(

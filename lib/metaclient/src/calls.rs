@@ -39,6 +39,8 @@ pub(crate) struct Calls {
     pub(crate) is_given_up: Option<Arc<dyn Fn() -> bool + Send + Sync>>,
     /// Where a change that must not happen twice saves its progress.
     pub(crate) record: Option<Arc<ChangeRecord>>,
+    /// Reads fail at once if their shard is known to be down.
+    pub(crate) skips_outages: bool,
 }
 
 /// What a successor must know of the answer to a change.
@@ -52,6 +54,10 @@ pub(crate) fn outcome_of(answer: &Result<Response, CallFailure>) -> ChangeOutcom
 }
 
 impl Calls {
+    pub(crate) fn new(connection: Arc<ClusterConnection>, user: Option<User>) -> Calls {
+        Calls { connection, user, is_given_up: None, record: None, skips_outages: false }
+    }
+
     /// Sends a request to the leader of the slot's shard.
     pub(crate) async fn ask<R: Ask>(&self, slot: SlotId, request: R) -> Result<R::Answer, FsError> {
         R::Answer::from_response(self.send(slot, request.into()).await?)
@@ -59,6 +65,12 @@ impl Calls {
 
     /// The untyped form of [`Calls::ask`].
     pub(crate) async fn send(&self, slot: SlotId, request: Request) -> Result<Response, FsError> {
+        if self.skips_outages {
+            let shard = self.connection.router.shard(slot);
+            if self.connection.router.outages.is_down(shard) {
+                return Err(FsError::unavailable(FsError::shard_down(shard).detail));
+            }
+        }
         let deadline = self.connection.deadline();
         let read = if let Request::Read(read) = &request { Some(read) } else { None };
         // A snapshot needs no lease, and its files are not freed.

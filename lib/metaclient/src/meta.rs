@@ -83,7 +83,7 @@ impl Meta {
     /// not check file permissions.
     pub fn as_user(&self, user: User) -> Meta {
         let connection = self.calls.connection.clone();
-        Meta { calls: Calls { connection, user: Some(user), is_given_up: None, record: None } }
+        Meta { calls: Calls::new(connection, Some(user)) }
     }
 
     /// The same handle, whose changes fail with EINTR and without effect if a server holds them

@@ -54,7 +54,7 @@ pub const LAYERS: &[Layer] = &[
             "batches checkpoints",
             "cluster_files",
             "cluster mounted",
-            "mount_point threads transport",
+            "mount_point outage_log threads transport",
             "buffers convert signals",
             "limits",
         ],

@@ -14,7 +14,7 @@ use pando_types::request::{LoggedBytes, NameRead, NamedInode, ReadForeignObject,
 use pando_types::{Attr, Command, Errno, Extent, FileKind, FileName, FsError, InodeId, Reply, SegmentId};
 
 use super::{GETATTRS_MAX, LOOKUPS_MAX, Meta, Renamed, Unlinked};
-use crate::calls::SEGMENTS_ENDED;
+use crate::calls::{Calls, SEGMENTS_ENDED};
 use crate::reply::FromReply;
 use crate::snapshot_inodes::is_snapshot_inode;
 
@@ -47,6 +47,19 @@ impl Meta {
             all[at] = found;
         }
         Ok(all)
+    }
+
+    /// For names whose [`Meta::read_names`] has failed in an outage. Each name has its own result,
+    /// and none waits for a shard that is known to be down.
+    #[doc(hidden)]
+    pub async fn read_names_in_outage(
+        &self,
+        parent: InodeId,
+        query: &ReadNames,
+    ) -> Vec<Result<Option<NamedInode>, FsError>> {
+        let meta = &Meta { calls: Calls { skips_outages: true, ..self.calls.clone() } };
+        let singles = (0..query.names.len()).map(|at| Box::pin(meta.read_name(parent, &query.names[at], query)));
+        stream::iter(singles).buffered(GETATTRS_MAX).boxed().collect().await
     }
 
     /// Like [`Meta::read_names`], but leaves the skipped names to the caller.

@@ -29,7 +29,7 @@ impl Meta {
     ) -> BoxFuture<'_, Result<Meta, FsError>> {
         Box::pin(async move {
             let connection = Arc::new(ClusterConnection::open(pool, address, policy, state).await?);
-            let meta = Meta { calls: Calls { connection, user: None, is_given_up: None, record: None } };
+            let meta = Meta { calls: Calls::new(connection, None) };
             meta.inherit_session().await?;
             meta.inherit_changes()?;
             Ok(meta)
