@@ -95,6 +95,9 @@ impl CacheGroupConfig {
                 "other machines can reach {ip}; use --tls, or --cache-allow-remote on a network you trust"
             ));
         }
+        if own_ip.is_loopback() && route_to(servers).await.is_some_and(|ip| !ip.is_loopback()) {
+            tracing::warn!("--cache-listen is a loopback address, so members on other machines cannot reach this one");
+        }
         let failed = |error| format!("it cannot listen on {address} ({error}); give another --cache-listen");
         let listener = TcpListener::bind(address).await.map_err(failed)?;
         let port = listener.local_addr().map_err(failed)?.port();
