@@ -460,8 +460,8 @@ impl Client {
         self.shared.files.unstored(inode).await
     }
 
-    /// Whether a file has bytes that a staging folder has yet to upload. For a directory: whether
-    /// any file may have. Asks the store only about the segments of such folders.
+    /// Whether a file has bytes that a staging folder has yet to upload, or has lost. For a
+    /// directory: whether any file may have. Asks the store only about segments of such folders.
     #[doc(hidden)]
     pub fn awaits_upload(&self, inode: InodeId) -> BoxFuture<'_, Result<bool, FsError>> {
         Box::pin(async move { self.shared.files.awaits_upload(&self.getattr(inode).await?).await })

@@ -659,6 +659,14 @@ impl Metadata for Namespace {
         Box::pin(self.meta.report_staged(session, location, is_stored))
     }
 
+    fn report_lost(&self, session: SessionId, location: String) -> BoxFuture<'_, Result<(), FsError>> {
+        Box::pin(self.meta.report_lost_staged(session, location))
+    }
+
+    fn unstored_sessions(&self) -> BoxFuture<'_, Result<Vec<SessionId>, FsError>> {
+        Box::pin(self.meta.unstored_sessions())
+    }
+
     fn staged(&self) -> BoxFuture<'_, Result<Vec<(SessionId, String)>, FsError>> {
         Box::pin(self.meta.staged())
     }

@@ -19,8 +19,8 @@ pub async fn give_up(connection: &AdminConnection, location: &str) -> anyhow::Re
         anyhow::bail!("give the location with its id, as in {}", escape::line(at));
     }
     anyhow::ensure!(!lost.is_empty(), "no data is staged on {location}; `pando status` lists the locations");
-    for (session, _) in lost {
-        connection.watch(connection.meta.stage(session, None)).await?;
+    for (session, place) in lost {
+        connection.watch(connection.meta.give_up_staged(session, &place)).await?;
     }
     let until = Instant::now() + WATCH_TIME;
     while Instant::now() < until {

@@ -59,6 +59,14 @@ pub(crate) trait Metadata: Send + Sync + 'static {
     fn stage(&self, _session: SessionId, _location: String, _is_stored: bool) -> BoxFuture<'_, Result<(), FsError>> {
         Box::pin(async { Err(FsError::bug("staging is not supported")) })
     }
+    /// Reports that this folder has no more segments of a session, but may have lost some.
+    fn report_lost(&self, session: SessionId, location: String) -> BoxFuture<'_, Result<(), FsError>> {
+        self.stage(session, location, true)
+    }
+    /// The sessions that have staged segments, or may have lost some.
+    fn unstored_sessions(&self) -> BoxFuture<'_, Result<Vec<SessionId>, FsError>> {
+        Box::pin(async { Ok(Vec::from_iter(self.staged().await?.into_iter().map(|(session, _)| session))) })
+    }
     /// Returns once it is known that [`Metadata::stage`] would have to wait for an outage.
     fn staging_outage(&self) -> BoxFuture<'_, ()> {
         Box::pin(std::future::pending())

@@ -305,7 +305,7 @@ impl Files {
     pub(crate) async fn awaits_upload(&self, attr: &Attr) -> Result<bool, FsError> {
         // Without shard 0, any session may be one of them.
         let sessions = tokio::select! {
-            staged = self.metadata.staged() => Some(HashSet::<_>::from_iter(staged?.into_iter().map(|(session, _)| session))),
+            unstored = self.metadata.unstored_sessions() => Some(HashSet::<_>::from_iter(unstored?)),
             () = self.metadata.staging_outage() => None,
         };
         if attr.kind != FileKind::File {

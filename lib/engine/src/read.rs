@@ -30,7 +30,7 @@ pub use admin::{
     access_key, access_keys, all_holdings, dead_records, dead_records_of, dead_segments, decided, detached,
     ended_sessions, free_orphans, generation, holdings, live_segments, named_snapshots, removed_shards, schedules,
     segments_in_use, session_times, sessions, shard_map, shards, slot_usages, slots, snapshot_owners, snapshot_usage,
-    snapshots, staged, totals, usage,
+    snapshots, staged, totals, unstored_sessions, usage,
 };
 pub use ancestors::ancestry;
 pub use changes::changed_directories;

@@ -76,6 +76,8 @@ impl FeatureLevel {
     pub const REACH: FeatureLevel = FeatureLevel(3);
     /// The shard of a directory knows the names of its snapshots, and stands in for shard 0.
     pub const INTERIM_SNAPSHOTS: FeatureLevel = FeatureLevel(3);
+    /// Shard 0 remembers the sessions that have lost staged segments.
+    pub const LOST_SESSIONS: FeatureLevel = FeatureLevel(3);
 
     /// The oldest release that can run at this level, if this program knows the level.
     pub fn first_release(self) -> Option<Release> {

@@ -40,6 +40,7 @@ pub mod request;
 pub mod shard_map;
 pub mod slot_blocks;
 pub mod snapshot;
+pub mod staging;
 pub mod status;
 pub mod withdrawn;
 

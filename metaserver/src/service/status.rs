@@ -21,6 +21,9 @@ pub(super) async fn dispatch(node: &LocalNode, request: StatusRequest) -> Result
         StatusRequest::ListStaged(request) => {
             answer(request, |_| read_shard(node, ShardId(0), |view| read::staged(view))).await
         }
+        StatusRequest::ListUnstoredSessions(request) => {
+            answer(request, |_| read_shard(node, ShardId(0), |view| read::unstored_sessions(view))).await
+        }
         StatusRequest::ReadSnapshotTotals(request) => {
             answer(request, |r| read_shard(node, r.shard, move |view| read::snapshot_usage(view, r.shard))).await
         }

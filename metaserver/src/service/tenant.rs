@@ -60,6 +60,10 @@ pub(super) async fn dispatch(
                 let confined = confined(tenant().await?)?;
                 answer(request, |_| confined.staged()).await
             }
+            StatusRequest::ListUnstoredSessions(request) => {
+                let confined = confined(tenant().await?)?;
+                answer(request, |_| confined.unstored_sessions()).await
+            }
             StatusRequest::ReadStatus(_) | StatusRequest::ListReplicas(_) | StatusRequest::ReadSnapshotTotals(_) => {
                 Err(not_for_tenants())
             }
@@ -251,6 +255,12 @@ impl Confined<'_> {
         let mut staged = read_shard(self.node, ShardId(0), |view| read::staged(view)).await?;
         staged.retain(|(session, _)| self.tenant.has_session(*session));
         Ok(staged)
+    }
+
+    async fn unstored_sessions(&self) -> Result<Vec<SessionId>, FsError> {
+        let mut sessions = read_shard(self.node, ShardId(0), |view| read::unstored_sessions(view)).await?;
+        sessions.retain(|session| self.tenant.has_session(*session));
+        Ok(sessions)
     }
 
     /// The nodes and whether they serve, with the tenant's own figures. Of the problems, only an

@@ -7,7 +7,7 @@ use std::process::{Command, Output};
 
 use pando_tests::bytes::seeded;
 use pando_tests::needs;
-use pando_tests::pando::{DEADLINE, binary, run, scratch, text};
+use pando_tests::pando::{DEADLINE, binary, run, scratch, text, wait_for};
 
 use crate::faults::SmallDisk;
 use crate::single_server::SingleServer;
@@ -62,9 +62,11 @@ fn give_up_needs_a_dead_mount_and_flush_reports_the_lost_bytes() {
     setup.add_mount(&["--staging", staging.to_str().unwrap(), "--staged", "/"]);
     let path = setup.mount(0).join("file");
     fs::write(&path, seeded(1, 1 << 20)).unwrap();
+    save_checkpoint(setup.mount(0), "1");
     let (objects, away) = (setup.objects(), setup.objects().with_extension("away"));
     fs::rename(&objects, &away).unwrap();
     fs::write(setup.mount(1).join("lost"), seeded(1, 1 << 20)).unwrap();
+    save_checkpoint(setup.mount(1), "2");
     let status = text(&pando("status", setup.address()));
     let staging_disk = status
         .lines()
@@ -86,6 +88,54 @@ fn give_up_needs_a_dead_mount_and_flush_reports_the_lost_bytes() {
     let printed = text(&flushed);
     assert!(flushed.status.code() == Some(1) && printed.contains("lost: 1048576 bytes of it are lost"), "{printed}");
     assert!(flush(&path).status.success());
+    assert_eq!(left_by_prune(setup.mount(0)), ["1", "2"]);
+    save_checkpoint(setup.mount(0), "3");
+    assert_eq!(left_by_prune(setup.mount(0)), ["3"]);
+}
+
+#[test]
+fn prune_keeps_the_last_whole_checkpoint_after_a_mount_finds_its_staged_bytes_gone() {
+    needs::pando();
+    let folder = scratch();
+    let flags = ["--staging", folder.path().to_str().unwrap(), "--staged", "/"];
+    let mut setup = SingleServer::start(1);
+    setup.add_mount(&flags);
+    save_checkpoint(setup.mount(0), "1");
+    let away = setup.objects().with_extension("away");
+    fs::rename(setup.objects(), &away).unwrap();
+    save_checkpoint(setup.mount(1), "2");
+    setup.kill_mount(1);
+    fs::rename(&away, setup.objects()).unwrap();
+    for entry in fs::read_dir(folder.path()).unwrap().map(|entry| entry.unwrap().path()) {
+        if entry.is_dir() {
+            fs::remove_dir_all(entry).unwrap();
+        }
+    }
+    setup.add_mount(&flags);
+    let is_staged = || text(&pando("status", setup.address())).contains("bytes of files are only on");
+    wait_for("the end of the uploads", DEADLINE, || (!is_staged()).then_some(()));
+    assert_eq!(left_by_prune(setup.mount(0)), ["1", "2"]);
+}
+
+fn checkpoint_verb(verb: &str, path: &Path, flags: &[&str]) -> String {
+    let mut command = Command::new(binary());
+    command.args(["checkpoint", verb]).arg(path).args(flags);
+    let output = run(command, DEADLINE);
+    assert!(output.status.success(), "{verb}: {}", text(&output));
+    String::from_utf8(output.stdout).unwrap()
+}
+
+fn save_checkpoint(mount: &Path, name: &str) {
+    let checkpoint = mount.join("run").join(name);
+    fs::create_dir_all(mount.join("run")).unwrap();
+    let directory = checkpoint_verb("begin", &checkpoint, &[]);
+    fs::write(Path::new(directory.trim_end()).join("weights"), seeded(1, 1 << 20)).unwrap();
+    checkpoint_verb("done", &checkpoint, &["--rank", "0", "--ranks", "1"]);
+}
+
+fn left_by_prune(mount: &Path) -> Vec<&'static str> {
+    checkpoint_verb("prune", &mount.join("run"), &["--keep", "1"]);
+    Vec::from_iter(["1", "2", "3"].into_iter().filter(|name| mount.join("run").join(name).exists()))
 }
 
 #[test]

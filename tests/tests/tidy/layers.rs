@@ -229,7 +229,7 @@ pub const LAYERS: &[Layer] = &[
             "withdrawn",
             "backup error pando_attributes status",
             "attr comparison extent file_lock shard_map",
-            "codec placement reach slot_blocks",
+            "codec placement reach slot_blocks staging",
             "format",
             "backup_settings epoch hash ids input level limits",
         ],

@@ -111,6 +111,8 @@ struct DiskIndex {
     files: BTreeMap<SegmentId, Vec<InodeId>>,
     /// The same for the segments that could not be read back, until their files have been told.
     lost: BTreeMap<SegmentId, Vec<InodeId>>,
+    /// The sessions of which the store may never get all segments.
+    sessions_with_losses: HashSet<SessionId>,
     bytes: u64,
     /// The part of `bytes` that other members have written.
     copied_bytes: u64,
@@ -313,7 +315,9 @@ impl StagingArea {
 
     /// Records that a lost segment had bytes of these files.
     pub(crate) fn note_lost(&self, id: SegmentId, files: Vec<InodeId>) {
-        self.lock().lost.entry(id).or_default().extend(files);
+        let mut index = self.lock();
+        index.lost.entry(id).or_default().extend(files);
+        index.sessions_with_losses.insert(id.session);
     }
 
     /// Takes the segments that were lost since the last call, with their files.
@@ -388,8 +392,16 @@ impl StagingArea {
     async fn unregister_stored(&self) {
         let mut registered = self.registered.lock().await;
         for session in registered.clone() {
-            let has_segments = self.lock().staged().any(|(id, _)| id.session == session);
-            if !has_segments && self.metadata.stage(session, self.disk.location.clone(), true).await.is_ok() {
+            if self.lock().staged().any(|(id, _)| id.session == session) {
+                continue;
+            }
+            let location = self.disk.location.clone();
+            let report = if self.lock().sessions_with_losses.contains(&session) {
+                self.metadata.report_lost(session, location)
+            } else {
+                self.metadata.stage(session, location, true)
+            };
+            if report.await.is_ok() {
                 registered.remove(&session);
             }
         }
@@ -401,8 +413,15 @@ impl StagingArea {
         {
             let mut registered = self.registered.lock().await;
             let all = self.metadata.staged().await?;
-            *registered =
-                all.into_iter().filter(|(_, at)| *at == self.disk.location).map(|(session, _)| session).collect();
+            let here = all.into_iter().filter(|(_, at)| *at == self.disk.location);
+            let here: HashSet<SessionId> = here.map(|(session, _)| session).collect();
+            for session in here.difference(&registered) {
+                // An earlier process has not finished this session, and its segments are gone.
+                if self.disk.left.iter().all(|(id, _)| id.session != *session) {
+                    self.lock().sessions_with_losses.insert(*session);
+                }
+            }
+            *registered = here;
         }
         let sessions: BTreeSet<_> = self.lock().staged().map(|(id, _)| id.session).collect();
         for session in sessions {

@@ -21,6 +21,21 @@ fn user_at_snapshot_limit_is_refused_until_one_is_deleted() {
 }
 
 #[test]
+fn latest_losses_of_staged_segments_are_remembered_and_nobody_waits_for_them() {
+    let mut world = World::new();
+    let sessions = Vec::from_iter((1..=pando_types::limits::LOST_SESSIONS_MAX as u64 + 1).map(SessionId));
+    for session in sessions.iter().copied() {
+        let place = Some(pando_types::staging::lost_location("a:/disk#1"));
+        assert_eq!(world.run(Command::Stage { session, place }), Reply::Done);
+    }
+    assert_eq!(read::staged(&world.view()).unwrap(), []);
+    assert_eq!(read::unstored_sessions(&world.view()).unwrap(), sessions[1..]);
+    let alive = Command::ReportStaged { session: sessions[1], place: "a:/disk#1".into(), is_stored: false };
+    assert_eq!(world.run(alive), Reply::Done);
+    assert_eq!(read::staged(&world.view()).unwrap().len(), 1);
+}
+
+#[test]
 fn staged_record_is_changed_only_from_its_folder() {
     let mut world = World::new();
     let report =

@@ -1,7 +1,8 @@
 //! Stage: which sessions have segments that are not in the store yet, and where.
 
-use pando_types::limits::{STAGED_PLACE_BYTES_MAX, STAGED_SESSIONS_MAX};
-use pando_types::{Errno, Reply, SessionId, ShardId};
+use pando_types::limits::{LOST_SESSIONS_MAX, STAGED_PLACE_BYTES_MAX, STAGED_SESSIONS_MAX};
+use pando_types::staging::{folder_id, is_lost};
+use pando_types::{Errno, FeatureLevel, Reply, SessionId, ShardId};
 
 use super::OpError;
 use crate::keys::{after, staged};
@@ -9,7 +10,7 @@ use crate::kv::View;
 use crate::txn::Txn;
 
 /// EINVAL outside shard 0, or if the folder is an empty string or too long. ENOSPC for too many
-/// sessions.
+/// sessions. The oldest record of a loss gives way.
 pub(super) fn set<V: View>(txn: &mut Txn<'_, V>, session: SessionId, folder: Option<&str>) -> Result<Reply, OpError> {
     let is_valid = folder.is_none_or(|folder| (1..=STAGED_PLACE_BYTES_MAX).contains(&folder.len()));
     if txn.shard() != ShardId(0) || !is_valid {
@@ -21,9 +22,14 @@ pub(super) fn set<V: View>(txn: &mut Txn<'_, V>, session: SessionId, folder: Opt
         return Ok(Reply::Done);
     };
     let prefix = staged::prefix();
-    let others = txn.scan(&prefix, &after(&prefix), STAGED_SESSIONS_MAX, |found, _| Ok(found != key))?;
-    if others.iter().filter(|is_other| **is_other).count() == STAGED_SESSIONS_MAX {
-        return Err(Errno::ENOSPC.into());
+    let parse = |found: &[u8], value: &[u8]| Ok((found.to_vec(), is_lost(&staged::decode(value)?)));
+    let mut others = txn.scan(&prefix, &after(&prefix), STAGED_SESSIONS_MAX, parse)?;
+    others.retain(|(found, _)| *found != key);
+    let is_full = others.len() == STAGED_SESSIONS_MAX;
+    others.retain(|(_, is_lost)| *is_lost && txn.level() >= FeatureLevel::LOST_SESSIONS);
+    if is_full || (is_lost(folder) && others.len() >= LOST_SESSIONS_MAX) {
+        let (oldest_lost, _) = others.into_iter().next().ok_or(Errno::ENOSPC)?;
+        txn.delete(oldest_lost);
     }
     txn.put(key, staged::encode(folder));
     Ok(Reply::Done)
@@ -41,8 +47,4 @@ pub(super) fn report<V: View>(
         return Err(Errno::EPERM.into());
     }
     set(txn, session, (!is_stored).then_some(folder))
-}
-
-fn folder_id(folder: &str) -> &str {
-    folder.rsplit_once('#').map_or(folder, |(_, id)| id)
 }

@@ -9,6 +9,7 @@ use pando_types::intent::{Decided, IntentId};
 use pando_types::limits::{SCHEDULES_MAX, SNAPSHOTS_MAX, STAGED_SESSIONS_MAX};
 use pando_types::request::Totals;
 use pando_types::shard_map::ShardMap;
+use pando_types::staging::is_lost;
 use pando_types::{
     Generation, InodeId, NamedSnapshot, Schedule, SegmentId, SessionId, ShardId, SlotId, Snapshots, Timestamp,
 };
@@ -39,6 +40,17 @@ pub fn shard_map(view: &impl View) -> Result<Option<ShardMap>, ReadError> {
 
 /// The sessions with staged segments, each with its staging folder. Only in shard 0.
 pub fn staged(view: &impl View) -> Result<Vec<(SessionId, String)>, ReadError> {
+    let mut records = staged_records(view)?;
+    records.retain(|(_, location)| !is_lost(location));
+    Ok(records)
+}
+
+/// The sessions whose committed segments may not all be in the store. Only in shard 0.
+pub fn unstored_sessions(view: &impl View) -> Result<Vec<SessionId>, ReadError> {
+    Ok(Vec::from_iter(staged_records(view)?.into_iter().map(|(session, _)| session)))
+}
+
+fn staged_records(view: &impl View) -> Result<Vec<(SessionId, String)>, ReadError> {
     let (prefix, end) = (staged::prefix(), after(&staged::prefix()));
     let parse = |key: &[u8], value: &[u8]| Ok((staged::parse(&key[PREFIX_BYTES..])?, staged::decode(value)?));
     collect(view, &prefix, &end, STAGED_SESSIONS_MAX, parse)

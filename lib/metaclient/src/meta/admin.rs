@@ -11,11 +11,12 @@ use pando_types::backup::RestorePoint;
 use pando_types::comparison::Comparison;
 use pando_types::request::{
     AcceptRestore, Answer, ChangeNode, CollectGarbage, Collected, CompareReplicas, FragmentDirectory, FsckReport,
-    ListSchedules, ListStaged, MakeRestorePoint, MountInfo, MoveReplica, MoveStore, NodeChange, PinRestorePoints,
-    RaiseLevel, ReadActivity, ReadMountInfo, ReadShardMap, ReadSnapshotTotals, ReadStatus, ReadTotals, RunFsck,
-    SplitShard, Status, StoreCheck, SumTotals, Totals, TransferShard,
+    ListSchedules, ListStaged, ListUnstoredSessions, MakeRestorePoint, MountInfo, MoveReplica, MoveStore, NodeChange,
+    PinRestorePoints, RaiseLevel, ReadActivity, ReadMountInfo, ReadShardMap, ReadSnapshotTotals, ReadStatus,
+    ReadTotals, RunFsck, SplitShard, Status, StoreCheck, SumTotals, Totals, TransferShard,
 };
 use pando_types::shard_map::ShardMap;
+use pando_types::staging::lost_location;
 use pando_types::{
     Command, Errno, FeatureLevel, FileKind, FileName, FsError, InodeId, NodeId, Schedule, SessionId, ShardId, SlotId,
 };
@@ -77,6 +78,34 @@ impl Meta {
     /// abandoned. EPERM for another client's session, unless the caller is an administrator.
     pub async fn stage(&self, session: SessionId, place: Option<String>) -> Result<(), FsError> {
         self.calls.change(ROOT_SLOT, Command::Stage { session, place }).await
+    }
+
+    /// The sessions that have staged segments, or may have lost some.
+    #[doc(hidden)]
+    pub async fn unstored_sessions(&self) -> Result<Vec<SessionId>, FsError> {
+        if self.remembers_lost_sessions() {
+            return self.calls.ask(ROOT_SLOT, ListUnstoredSessions).await;
+        }
+        Ok(Vec::from_iter(self.staged().await?.into_iter().map(|(session, _)| session)))
+    }
+
+    /// As an administrator: ends the wait for the segments that a session has staged at `place`.
+    #[doc(hidden)]
+    pub async fn give_up_staged(&self, session: SessionId, place: &str) -> Result<(), FsError> {
+        self.stage(session, self.remembers_lost_sessions().then(|| lost_location(place))).await
+    }
+
+    /// The same from the mount that has the folder, once it has uploaded all that it can.
+    #[doc(hidden)]
+    pub async fn report_lost_staged(&self, session: SessionId, place: String) -> Result<(), FsError> {
+        if self.remembers_lost_sessions() {
+            return self.report_staged(session, lost_location(&place), false).await;
+        }
+        self.report_staged(session, place, true).await
+    }
+
+    fn remembers_lost_sessions(&self) -> bool {
+        self.connection().router.level() >= FeatureLevel::LOST_SESSIONS
     }
 
     /// See [`Command::ReportStaged`].

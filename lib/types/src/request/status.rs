@@ -17,6 +17,7 @@ request_group! {
         ListReplicas => Vec<Replica>,
         ListStaged => Vec<(SessionId, String)>,
         ReadSnapshotTotals => Totals,
+        ListUnstoredSessions => Vec<SessionId>,
     }
 }
 
@@ -44,6 +45,10 @@ pub struct ListReplicas;
 /// most [`crate::limits::STAGED_SESSIONS_MAX`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListStaged;
+
+/// Lists the sessions of [`ListStaged`], and those that may have lost staged segments.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListUnstoredSessions;
 
 /// Reads the number of deleted inodes and stored bytes of a shard that only snapshots keep.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -109,9 +109,11 @@ impl<K: Kv> Assembly<K> {
     /// Makes staged segments count as lost, so that no reader waits for their upload.
     pub fn give_up_staged(&mut self) -> Result<(), RecoveryError> {
         let staged = read::staged(&self.kv.view())?;
-        staged
-            .into_iter()
-            .try_for_each(|(session, _)| self.apply(ROOT_SHARD, Command::Stage { session, place: None }).map(drop))
+        for (session, location) in staged {
+            let place = Some(pando_types::staging::lost_location(&location));
+            self.apply(ROOT_SHARD, Command::Stage { session, place })?;
+        }
+        Ok(())
     }
 
     /// Whether names are on their way to fragments. Two shards have them then.
