@@ -97,7 +97,7 @@ impl Replica {
             return Ok(if applied < index { DigestProgress::Behind(applied) } else { DigestProgress::Missed });
         };
         let mut worker = held.worker.try_lock_owned().map_err(|_| FsError::unavailable("its disk is too slow"))?;
-        let stepped = tokio::task::spawn_blocking(move || worker.step()).await;
+        let stepped = self.run_blocking(move || worker.step()).await;
         let stepped = stepped.map_err(|e| FsError::bug(e.to_string()))?;
         let stepped = stepped.inspect_err(|error| warn!(shard = %self.shard, %error, "the state cannot be read"));
         Ok(stepped.unwrap_or(DigestProgress::Unreadable))

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use pando_engine::keys::slots::Slots;
-use pando_engine::kv::any::AnyView;
+use pando_engine::kv::any::{AnyKv, AnyView};
 use pando_engine::{IntentLocks, Kv, ReadError};
 use pando_metrics::Wait;
 use pando_raft::ProposeError;
@@ -88,9 +88,22 @@ impl Replica {
     ) -> Result<T, FsError> {
         self.fence().await?;
         let kv = self.kv.clone();
-        let result = tokio::task::spawn_blocking(move || read(&kv.view())).await;
+        let result = self.run_blocking(move || read(&kv.view())).await;
         self.refuse_frozen()?;
         result.map_err(|_| FsError::bug("a long read failed"))?.map_err(|e| self.read_error(e))
+    }
+
+    /// Runs long work on the state in a blocking thread. A state in memory is that of the
+    /// simulation, where a second thread would make runs differ.
+    pub(super) async fn run_blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, tokio::task::JoinError> {
+        if matches!(*self.kv, AnyKv::Mem(_)) {
+            tokio::task::yield_now().await;
+            return Ok(work());
+        }
+        tokio::task::spawn_blocking(work).await
     }
 
     /// Like [`Replica::read_long`], for a search through all slots. `read` gets the last of the

@@ -68,6 +68,12 @@ fn snapshots_go_on_while_shard_0_is_down_and_stay_the_same() {
 }
 
 #[test]
+fn one_seed_gives_one_digest_also_with_mounts_and_long_reads() {
+    let run = Run { scenario: "mounts/interim".into(), seed: 1 };
+    assert_eq!(run.run_in_child(), run.run_in_child());
+}
+
+#[test]
 fn deleted_snapshot_does_not_come_back_when_shard_0_fails_or_returns() {
     run_seeds("mounts/deletion_before_outage", 1);
     run_seeds("mounts/abandoned_at_home", 1);
