@@ -87,7 +87,7 @@ impl CacheGroup {
         let mut parts = Vec::new();
         let mut store_bytes = 0;
         let reads = join_all(pieces.into_iter().map(|range| self.read_piece(range, read.is_direct)));
-        for obtained in Wait::Store.during(reads).await {
+        for obtained in Wait::CacheGroup.during(reads).await {
             let obtained = obtained?;
             self.segment_bytes.insert(read.segment, obtained.blocks.checks.segment_bytes);
             store_bytes += u64::from(obtained.store_bytes);

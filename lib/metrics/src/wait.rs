@@ -38,6 +38,8 @@ pub enum Wait {
     Turn,
     /// The byte limit of a project.
     ByteLimit,
+    /// A member of the cache group, which may itself wait for the store.
+    CacheGroup,
     /// Anything that has no mark.
     Other,
 }
@@ -56,6 +58,7 @@ pub(crate) const NAMES: [&str; Wait::Other as usize + 1] = [
     "other shard",
     "turn",
     "byte limit",
+    "cache group",
     "other",
 ];
 
