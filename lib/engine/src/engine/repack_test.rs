@@ -30,3 +30,19 @@ fn repack_moves_what_was_not_overwritten_meanwhile_and_changes_no_attribute() {
     assert_eq!(read::dead_segments(&world.view(), ShardId(0), 10).unwrap(), [old]);
     world.fsck();
 }
+
+#[test]
+fn joining_many_appends_reads_a_few_keys_for_each() {
+    let mut world = World::new();
+    let file = world.file(ROOT, "f");
+    (0..500).for_each(|number| _ = world.write(file, &[(100 * number, 100)]));
+    let extents = read::content(&world.view(), file, 0).unwrap().extents;
+    let moves =
+        Vec::from_iter(extents.into_iter().map(|from| MovedExtent { inode: file, from, segment_offset: from.offset }));
+    let segment = world.segment(50_000);
+    let before = world.engine.kv().keys_used();
+    assert_eq!(world.lead(Command::Repack(Repack { segment, moves })), Reply::Done);
+    let used = world.engine.kv().keys_used() - before;
+    assert!(used < 20 * 500, "{used}");
+    assert_eq!(read::content(&world.view(), file, 0).unwrap().extents.len(), 1);
+}

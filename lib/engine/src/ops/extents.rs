@@ -120,6 +120,12 @@ fn clear_extents<V: View>(txn: &mut Txn<'_, V>, id: InodeId, from: u64, to: u64)
     Ok(())
 }
 
+pub(super) fn starting_at<V: View>(view: &V, id: InodeId, offset: u64) -> Result<Option<Extent>, EngineError> {
+    let key = extent::key(id, offset);
+    let Some(value) = view.get(&key)? else { return Ok(None) };
+    Ok(Some(extent::decode(&key, &value)?.1))
+}
+
 /// Up to `limit` extents that overlap `[from, to)`, not clipped.
 pub(super) fn within<V: View>(
     view: &V,

@@ -35,7 +35,12 @@ pub(super) fn repack<V: View>(txn: &mut Txn<'_, V>, repack: &Repack) -> Result<R
     let mut live = 0;
     let mut last: Option<(InodeId, Extent)> = None;
     for MovedExtent { inode, from, segment_offset } in &repack.moves {
-        let present = extents::within(txn, *inode, (from.offset, from.end()), EXTENTS_PER_REPACK_MAX)?;
+        // A search would step back over each extent that this command has joined and deleted.
+        let present = if extents::starting_at(txn, *inode, from.offset)? == Some(*from) {
+            vec![*from]
+        } else {
+            extents::within(txn, *inode, (from.offset, from.end()), EXTENTS_PER_REPACK_MAX)?
+        };
         for part in present.into_iter().filter(|part| from.clip(part.offset, part.end()) == Some(*part)) {
             let segment_offset = segment_offset + (part.offset - from.offset);
             let mut new = Extent { segment: id, segment_offset, ..part };
