@@ -96,6 +96,8 @@ impl Collector {
             if moved.is_err() || !intake.has_bytes() {
                 break moved;
             }
+            // Under steady writes this loop does not end.
+            self.leader.stalled.set_move_failure(None);
             if is_due {
                 deadline = Instant::now() + MOVE_DELAY;
             }
