@@ -44,8 +44,8 @@ pub use inode::{
     is_fragment, is_leasable, is_unfragmented_directory, refuse_delegated,
 };
 pub use interim::{
-    AdoptableChanges, home_snapshots, interim_changes, interim_snapshots, list_command, overdue_changes,
-    unconfirmed_snapshots, unnamed_snapshots,
+    AdoptableChanges, confirmed_snapshots, home_snapshots, interim_changes, interim_snapshots, list_command,
+    overdue_changes, unconfirmed_snapshots, unnamed_snapshots,
 };
 pub use links::{LinkedFile, linked_files, named_files};
 pub use logged::{has_extent, logged_object, logged_segments};

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::epoch::Generation;
-use crate::ids::{InodeId, ShardId, SlotId};
+use crate::ids::{InodeId, OpId, ShardId, SlotId};
 use crate::slot_blocks::USED_SLOT_BITS;
 use crate::snapshot::{NamedSnapshot, Snapshot, Snapshots};
 
@@ -116,7 +116,7 @@ pub enum SnapshotAmendment {
     Add(Snapshot),
     /// Takes a snapshot from the shard's list.
     Remove(Snapshot),
-    /// At the home: the same for one that was begun. EEXIST if it has got a name after all.
+    /// At the home: the same for an unfinished one. EEXIST if it has got a name after all.
     Abandon(Snapshot),
     /// At the home: keeps names that shard 0 has given. EEXIST if the home has given one itself.
     CopyNames(Vec<NamedSnapshot>),
@@ -124,10 +124,13 @@ pub enum SnapshotAmendment {
     Adopt(Vec<InterimChange>),
     /// As `SetSnapshots`, once shard 0 has adopted anything.
     SetList { list: Snapshots, adopted: AdoptedGenerations },
-    /// At shard 0: a new snapshot is whole. ENOENT if it is deleted.
+    /// At shard 0: a new snapshot is whole, and its home has the name. ENOENT if it is deleted.
     Confirm(Snapshot),
     /// At any shard: lets the generation advance past the prepared changes of this coordinator.
     MarkOverdue(ShardId),
+    /// At the home: as `CopyNames` for a new snapshot. Also EEXIST if the client has given up the
+    /// operation that made it, because it may have made and deleted that name here since.
+    GiveName { named: NamedSnapshot, op: OpId },
 }
 
 #[cfg(test)]

@@ -21,6 +21,7 @@ use tracing::{debug, warn};
 
 mod adoption;
 pub(crate) mod at_home;
+mod confirmation;
 mod overdue;
 
 pub(crate) use adoption::{adopt_changes, list, list_finished, read_interim_changes, run_home, send_deletions};
@@ -51,6 +52,7 @@ pub(crate) async fn create(node: &LocalNode, replica: &Replica, envelope: Envelo
     else {
         return Err(FsError::bug("another change was taken for a new snapshot"));
     };
+    let op = envelope.op;
     let adopted = adopt_changes(node, replica, &[directory]).await;
     // The lock keeps a retry, or another client, from finding a snapshot that will be rolled back.
     let Ok(_guard) = tokio::time::timeout(SNAPSHOT_TIMEOUT, node.cluster.snapshot_lock.lock()).await else {
@@ -62,11 +64,15 @@ pub(crate) async fn create(node: &LocalNode, replica: &Replica, envelope: Envelo
     let created = tokio::time::timeout(SNAPSHOT_TIMEOUT, try_create(node, replica, envelope, directory, exists)).await;
     let error = match created.unwrap_or_else(|_| Err(timed_out())) {
         // Once the home may have the name, only its refusal allows a rollback.
-        Ok(Reply::Snapshot(generation)) => match adoption::send_name(node, replica, directory, generation).await? {
-            true => return Ok(Reply::Snapshot(generation)),
-            false if exists => return Ok(Reply::Refused(Errno::EEXIST)),
-            false => FsError::unavailable("its name was taken meanwhile"),
-        },
+        Ok(Reply::Snapshot(generation)) => {
+            if Box::pin(confirmation::finish(node, replica, Snapshot { generation, directory }, op)).await? {
+                return Ok(Reply::Snapshot(generation));
+            }
+            if exists {
+                return Ok(Reply::Refused(Errno::EEXIST));
+            }
+            FsError::unavailable("its name was taken or deleted meanwhile")
+        }
         Ok(reply) => return Ok(reply),
         // Do not roll back: the existing snapshot may have been acknowledged.
         Err(error) if exists && error.errno != Errno::ENOENT => return Err(error),
@@ -138,7 +144,10 @@ async fn try_create(
     if node.cluster.level.present() >= FeatureLevel::REMOVED_TREES && is_removed(node, directory).await? {
         return Err(FsError::user(Errno::ENOENT));
     }
-    Box::pin(overdue::confirm(node, replica, Snapshot { generation, directory })).await?;
+    let snapshot = Snapshot { generation, directory };
+    if confirmation::is_unconfirmed(replica, snapshot).await? {
+        Box::pin(overdue::require_whole(node, snapshot)).await?;
+    }
     Ok(Reply::Snapshot(generation))
 }
 
@@ -255,8 +264,8 @@ pub(crate) async fn run(node: Arc<LocalNode>) {
                 continue;
             }
         };
-        if let Err(error) = overdue::delete_unconfirmed(&node, &replica).await {
-            debug!(%error, "the unfinished snapshots of an earlier leader cannot be deleted yet");
+        if let Err(error) = confirmation::settle(&node, &replica, &[]).await {
+            debug!(%error, "the unfinished snapshots of an earlier leader cannot be settled yet");
         }
         // A shard that was down gets the list when it is up again.
         let now = Some((snapshots.version, node.choose_shards(&map).asked));

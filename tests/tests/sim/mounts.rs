@@ -37,6 +37,7 @@ pub async fn run_scenario(scenario: &str, world: Arc<World>) {
         "unfragment" => unfragment::under_faults(world).await,
         "long_outage" => interim::long_outage(world).await,
         "deletion_before_outage" => interim::deletion_before_outage(world).await,
+        "creation_before_outage" => interim::creation_before_outage(world).await,
         "abandoned_at_home" => interim::abandoned_at_home(world).await,
         "overdue" => overdue::coordinator_dies(world).await,
         "interim" => interim::under_faults(world).await,
@@ -76,6 +77,7 @@ fn one_seed_gives_one_digest_also_with_mounts_and_long_reads() {
 #[test]
 fn deleted_snapshot_does_not_come_back_when_shard_0_fails_or_returns() {
     run_seeds("mounts/deletion_before_outage", 1);
+    run_seeds("mounts/creation_before_outage", 2);
     run_seeds("mounts/abandoned_at_home", 1);
 }
 

@@ -7,7 +7,7 @@ use pando_types::interim::{
     AdoptedGenerations, InterimChange, InterimSnapshots, SnapshotAmendment, generation_of_slot,
 };
 use pando_types::limits::{NAME_BYTES_MAX, SNAPSHOTS_MAX, SNAPSHOTS_RESERVED};
-use pando_types::{Errno, FileName, Generation, InodeId, NamedSnapshot, Reply, ShardId, Snapshot, Snapshots};
+use pando_types::{Errno, FileName, Generation, InodeId, NamedSnapshot, OpId, Reply, ShardId, Snapshot, Snapshots};
 
 use super::snapshots::{confirm, has_share, set};
 use super::{OpError, intent};
@@ -32,6 +32,7 @@ pub(super) fn amend<V: View>(txn: &mut Txn<'_, V>, amendment: &SnapshotAmendment
         SnapshotAmendment::Remove(snapshot) => remove(txn, *snapshot),
         SnapshotAmendment::Abandon(snapshot) => abandon(txn, *snapshot),
         SnapshotAmendment::CopyNames(named) => copy_names(txn, named),
+        SnapshotAmendment::GiveName { named, op } => give_name(txn, named, *op),
         SnapshotAmendment::Adopt(changes) => adopt(txn, changes),
         SnapshotAmendment::SetList { list, adopted } => set(txn, list, adopted),
         SnapshotAmendment::Confirm(snapshot) => confirm(txn, *snapshot),
@@ -87,6 +88,10 @@ fn abandon<V: View>(txn: &mut Txn<'_, V>, snapshot: Snapshot) -> Result<Reply, O
     if txn.get(&home_snapshot::key(snapshot))?.is_some() {
         return Err(Errno::EEXIST.into());
     }
+    // Shard 0 will adopt this slot up to that generation, so later snapshots must be newer.
+    if !txn.advance_generation(snapshot.generation.next()) {
+        return Err(OpError::Busy);
+    }
     remove(txn, snapshot)
 }
 
@@ -127,6 +132,16 @@ fn find<V: View>(txn: &Txn<'_, V>, directory: InodeId, name: &FileName) -> Resul
     let prefix = home_snapshot::prefix(directory);
     let all = txn.scan(&prefix, &after(&prefix), SNAPSHOTS_MAX, home_snapshot::decode)?;
     Ok(all.iter().find(|named| named.name == *name).map(|named| named.snapshot))
+}
+
+fn give_name<V: View>(txn: &mut Txn<'_, V>, named: &NamedSnapshot, op: OpId) -> Result<Reply, OpError> {
+    if !txn.owns(named.snapshot.directory.slot()) {
+        return Ok(Reply::Elsewhere);
+    }
+    if txn.get(&home_snapshot::key(named.snapshot))?.is_none() && txn.is_acknowledged(op)? {
+        return Err(Errno::EEXIST.into());
+    }
+    copy_names(txn, std::slice::from_ref(named))
 }
 
 /// Skips snapshots that are deleted meanwhile.

@@ -30,6 +30,14 @@ pub fn unconfirmed_snapshots(view: &impl View) -> Result<Vec<NamedSnapshot>, Rea
     Ok(found)
 }
 
+/// As [`named_snapshots`], without those that may be rolled back.
+pub fn confirmed_snapshots(view: &impl View, directories: &[InodeId]) -> Result<Vec<NamedSnapshot>, ReadError> {
+    let unconfirmed = interim_snapshots(view, ShardId(0))?.unconfirmed;
+    let mut named = named_snapshots(view, directories)?;
+    named.retain(|named| !unconfirmed.contains(&named.snapshot));
+    Ok(named)
+}
+
 /// The snapshots of a directory, by name; in the state of its own shard.
 pub fn home_snapshots(view: &impl View, directory: InodeId) -> Result<Vec<NamedSnapshot>, ReadError> {
     let prefix = home_snapshot::prefix(directory);

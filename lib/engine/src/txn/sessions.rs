@@ -125,6 +125,11 @@ impl<V: View> Txn<'_, V> {
         Ok(true)
     }
 
+    /// Whether this shard knows that the client no longer waits for an operation, of any shard.
+    pub fn is_acknowledged(&mut self, op: OpId) -> Result<bool, EngineError> {
+        Ok(self.session(op.session)?.value.is_some_and(|session| op.sequence < session.acked))
+    }
+
     /// Drops the replies that the client has acknowledged, and looks up the operation.
     pub fn deduplicate(&mut self, op: OpId, acked: u64) -> Result<Dedup, EngineError> {
         let Some(session) = self.session(op.session)?.value else { return Ok(Dedup::Stale) };

@@ -243,6 +243,7 @@ fn amend_snapshots(amendment: &SnapshotAmendment) -> CommandFacts<'_> {
         | SnapshotAmendment::Abandon(_) => row,
         SnapshotAmendment::Confirm(_) | SnapshotAmendment::MarkOverdue(_) => bookkeeping(SentBy::AnyLeader),
         SnapshotAmendment::CopyNames(named) => with_names(named.len()),
+        SnapshotAmendment::GiveName { .. } => with_names(1).plus_numbers(2),
         SnapshotAmendment::Adopt(changes) => with_names(changes.len()),
         SnapshotAmendment::SetList { list, adopted } => row.plus_numbers(2 * (list.live.len() + adopted.len())),
     }

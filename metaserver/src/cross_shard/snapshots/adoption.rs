@@ -6,27 +6,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::future::try_join_all;
 use pando_engine::{Kv, read};
 use pando_types::interim::{InterimChange, SnapshotAmendment};
 use pando_types::request::{ListFinishedSnapshots, ReadInterimChanges};
-use pando_types::{
-    Errno, FeatureLevel, FsError, Generation, InodeId, NamedSnapshot, Reply, ShardId, SlotId, Snapshots,
-};
+use pando_types::{FeatureLevel, FsError, InodeId, NamedSnapshot, ShardId, SlotId, Snapshots};
 use tokio::time::{sleep, timeout};
 use tracing::debug;
 
-use super::{INTERVAL, SNAPSHOT_TIMEOUT, amend, announce_deletion, at_home, propose_ending, send};
+use super::{INTERVAL, SNAPSHOT_TIMEOUT, amend, announce_deletion, at_home, confirmation, propose_ending, send};
 use crate::node::LocalNode;
 use crate::replica::Replica;
 use crate::replica::propose::own_envelope;
 
 /// The most changes or names in one command.
 const BATCH_MAX: usize = 256;
-/// How long a new snapshot waits for its home. Then the client asks again.
-const NAME_WAIT: Duration = Duration::from_secs(1);
 
 pub(super) fn is_enabled(node: &LocalNode) -> bool {
     node.cluster.level.present() >= FeatureLevel::INTERIM_SNAPSHOTS
@@ -36,7 +31,7 @@ pub(super) fn is_enabled(node: &LocalNode) -> bool {
 pub(crate) async fn list(node: &LocalNode, directories: &[InodeId]) -> Result<Vec<NamedSnapshot>, FsError> {
     let root = node.leading_replica(ShardId(0))?;
     adopt_changes(node, &root, directories).await?;
-    root.read(|view| read::named_snapshots(view, directories)).await
+    root.read(|view| read::confirmed_snapshots(view, directories)).await
 }
 
 /// Answers a [`ListFinishedSnapshots`].
@@ -44,11 +39,14 @@ pub(crate) async fn list_finished(node: &LocalNode, directories: Vec<InodeId>) -
     let root = node.leading_replica(ShardId(0))?;
     adopt_changes(node, &root, &directories).await?;
     let _guard = node.cluster.snapshot_lock.lock().await;
-    root.read(|view| read::named_snapshots(view, &directories)).await
+    root.read(|view| read::confirmed_snapshots(view, &directories)).await
 }
 
 /// Adopts what the homes of these directories have changed.
 pub(crate) async fn adopt_changes(node: &LocalNode, root: &Replica, directories: &[InodeId]) -> Result<(), FsError> {
+    if !directories.is_empty() {
+        ask_home(Box::pin(confirmation::settle(node, root, directories))).await?;
+    }
     let mut homes: BTreeMap<ShardId, Vec<SlotId>> = BTreeMap::new();
     for slot in BTreeSet::from_iter(directories.iter().map(|directory| directory.slot())) {
         if let Ok(home) = node.shard_of(slot) {
@@ -124,26 +122,6 @@ pub(crate) async fn send_deletions(node: &LocalNode, root: &Replica, directory: 
         adopt_from(node, root, request).await
     };
     ask_home(Box::pin(sending)).await
-}
-
-/// Gives a home the name of a whole snapshot. Returns false if it has given that name itself.
-pub(super) async fn send_name(
-    node: &LocalNode,
-    root: &Replica,
-    directory: InodeId,
-    generation: Generation,
-) -> Result<bool, FsError> {
-    let home = node.shard_of(directory.slot())?;
-    if home == ShardId(0) || !is_enabled(node) {
-        return Ok(true);
-    }
-    let mut named = root.read(|view| read::named_snapshots(view, &[directory])).await?;
-    named.retain(|named| named.snapshot.generation == generation);
-    match timeout(NAME_WAIT, node.propose_part(home, amend(SnapshotAmendment::CopyNames(named)))).await {
-        Ok(Ok(Reply::Done)) => Ok(true),
-        Ok(Ok(Reply::Refused(Errno::EEXIST))) => Ok(false),
-        _ => Err(FsError::unavailable(format!("shard {home} does not have the name of the snapshot yet"))),
-    }
 }
 
 /// Catches up after an outage, an upgrade or a split of shard 0. Runs until it is dropped.

@@ -7,11 +7,10 @@ use pando_engine::read;
 use pando_types::intent::OverdueChanges;
 use pando_types::interim::SnapshotAmendment;
 use pando_types::request::ReadOverdue;
-use pando_types::{FsError, Generation, InodeId, Reply, ShardId, Snapshot};
-use tracing::info;
+use pando_types::{FsError, Generation, InodeId, ShardId, Snapshot};
 
 use super::adoption::is_enabled;
-use super::{PAUSE, amend, on_each_shard, roll_back};
+use super::{PAUSE, amend, on_each_shard};
 use crate::node::LocalNode;
 use crate::replica::Replica;
 
@@ -82,27 +81,4 @@ async fn ask(node: &LocalNode, shard: ShardId) -> Result<OverdueChanges, FsError
             answer => return answer,
         }
     }
-}
-
-/// Checks a new snapshot of shard 0 and records the result, unless an earlier try has.
-pub(super) async fn confirm(node: &LocalNode, root: &Replica, snapshot: Snapshot) -> Result<(), FsError> {
-    let known = root.read(|view| Ok(read::interim_snapshots(view, ShardId(0))?)).await?;
-    if !known.unconfirmed.contains(&snapshot) {
-        return Ok(());
-    }
-    require_whole(node, snapshot).await?;
-    match root.proposer.propose_own(amend(SnapshotAmendment::Confirm(snapshot))).await? {
-        Reply::Done => Ok(()),
-        _ => Err(FsError::unavailable("it was deleted meanwhile")),
-    }
-}
-
-/// Deletes the snapshots that an earlier leader has left unfinished. A client that waits retries.
-pub(super) async fn delete_unconfirmed(node: &LocalNode, root: &Replica) -> Result<(), FsError> {
-    let _guard = node.cluster.snapshot_lock.lock().await;
-    for named in root.read(|view| read::unconfirmed_snapshots(view)).await? {
-        let reply = roll_back(root, named.snapshot.directory, named.name.clone()).await?;
-        info!(name = %named.name, ?reply, "deleting a snapshot that was never acknowledged");
-    }
-    Ok(())
 }

@@ -10,7 +10,10 @@ use pando_engine::{Kv, read};
 use pando_types::command::NewNode;
 use pando_types::interim::{InterimChange, SnapshotAmendment};
 use pando_types::request::{Answer, ReadInterimChanges, TakePart};
-use pando_types::{Command, Errno, FileName, InodeId, NodeId, ShardId, Snapshot};
+use pando_types::{
+    Command, Errno, FileName, Generation, InodeId, NamedSnapshot, NodeId, OpId, Reply, SessionId, ShardId, Snapshot,
+    Timestamp,
+};
 use tokio::time::{Instant, sleep};
 
 use super::cluster::SimCluster;
@@ -109,17 +112,41 @@ pub async fn deletion_before_outage(world: Arc<World>) {
         let doomed = name(&format!("s{delay_ms}"));
         tree.mount.meta.create_snapshot(tree.directories[0], doomed.clone(), 0).await.unwrap();
         let snapshot = tree.list().await[&doomed];
-        let fail = async {
-            sleep(Duration::from_millis(delay_ms)).await;
-            cut_off(&world, &away, &[]);
-            sleep(Duration::from_secs(1)).await;
-            away.iter().for_each(|node| world.crash(*node));
-        };
-        tokio::join!(tree.delete(doomed, snapshot), fail);
+        tokio::join!(tree.delete(doomed, snapshot), fail_after(&world, &away, delay_ms));
         tree.list().await;
         faults::repair_all(&world).await;
         sleep(Duration::from_secs(12)).await;
     }
+}
+
+/// Shard 0 fails in each step of a creation, and the snapshot is deleted in the outage.
+pub async fn creation_before_outage(world: Arc<World>) {
+    let cluster = SimCluster::start(world.clone(), 6, 6).await;
+    let mut tree = Tree::new(&cluster, [1, 3], 0).await;
+    let away = world.map().await.shards[0].replicas.clone();
+    for delay_ms in (0..48).step_by(3) {
+        let doomed = name(&format!("s{delay_ms}"));
+        let creation = tree.mount.meta.create_snapshot(tree.directories[0], doomed.clone(), 0);
+        let (created, ()) = tokio::join!(creation, fail_after(&world, &away, delay_ms));
+        assert!(matches!(created.map_err(|error| error.errno), Ok(()) | Err(Errno::EEXIST)), "{delay_ms}");
+        let snapshot = tree.list().await[&doomed];
+        // The others stay, and must be alone and the same afterwards.
+        if delay_ms % 2 == world.seed % 2 {
+            tree.delete(doomed, snapshot).await;
+        } else {
+            tree.kept.insert(doomed, (snapshot, tree.files.clone()));
+        }
+        faults::repair_all(&world).await;
+        sleep(Duration::from_secs(12)).await;
+        assert_eq!(tree.list().await.len(), tree.kept.len(), "{delay_ms}");
+    }
+}
+
+async fn fail_after(world: &World, away: &[NodeId], delay_ms: u64) {
+    sleep(Duration::from_millis(delay_ms)).await;
+    cut_off(world, away, &[]);
+    sleep(Duration::from_secs(1)).await;
+    away.iter().for_each(|node| world.crash(*node));
 }
 
 /// What shard 0 would adopt, if the home has an abandoned snapshot and a whole one after it.
@@ -141,6 +168,14 @@ pub async fn abandoned_at_home(world: Arc<World>) {
     assert!(matches!(changes[..], [InterimChange::Deleted(_), InterimChange::Made { .. }]), "{changes:?}");
     let refusal = world.ask(&home, ReadInterimChanges { shard, slots: vec![elsewhere.slot()] }).await.unwrap_err();
     assert!(refusal.detail.contains("moving"), "{refusal}");
+
+    // A paused shard 0 goes on with a request that the mount has given up long ago.
+    let snapshot = Snapshot { generation: Generation(1), directory };
+    let named = NamedSnapshot { snapshot, name: name("late"), created: Timestamp(0) };
+    let op = OpId { session: SessionId(1), sequence: 1 };
+    let command = Command::AmendSnapshots(Box::new(SnapshotAmendment::GiveName { named, op }));
+    let answer = world.ask_leader(shard, TakePart { shard, command }).await;
+    assert_eq!(Reply::from_response(answer).unwrap(), Reply::Refused(Errno::EEXIST));
 }
 
 async fn check_speed_in_outage(world: &Arc<World>, tree: &mut Tree) {
