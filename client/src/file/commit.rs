@@ -6,7 +6,8 @@
 //! Invariants:
 //! - Bytes are stored before they are committed, unless they travel with their commit.
 //! - One inode has at most one commit in progress.
-//! - Every failure is reported. A loss of bytes is reported by every later call (`losses.rs`).
+//! - Every failure is reported, but an outage only to the calls that wait for it. A loss of bytes
+//!   is reported by every later call (`losses.rs`).
 //! - Committing a clean file costs nothing.
 
 pub(super) mod inline_mover;
@@ -19,7 +20,7 @@ use std::time::{Duration, Instant};
 
 use futures::stream::{self, StreamExt};
 use pando_metrics::Wait;
-use pando_types::command::CommitContent;
+use pando_types::command::{AttrChange, Commit, CommitContent, FileCommit};
 use pando_types::limits::{EXTENTS_PER_COMMIT_MAX, PACKED_FILE_BYTES_MAX};
 use pando_types::request::Content;
 use pando_types::{Errno, FsError, InodeId};
@@ -268,7 +269,7 @@ impl Files {
     /// Fetches the committed content and its version. An inline commit needs both, because it
     /// replaces the whole content.
     async fn fetch_base(&self, file: &OpenFile) -> Result<(), FsError> {
-        let page = self.metadata.content(file.inode, 0).await.inspect_err(|error| self.failed(file, error))?;
+        let page = self.metadata.content(file.inode, 0).await.inspect_err(|error| self.server_failed(file, error))?;
         file.with(|state| state.insert_page(0, &page));
         Ok(())
     }
@@ -278,6 +279,9 @@ impl Files {
         let evidence = file.with(|state| state.in_doubt().map(|evidence| (evidence.from, evidence.is_in_bytes())));
         let Some((from, is_in_bytes)) = evidence else { return Ok(()) };
         let found = async {
+            // The commit may still be in the log of a leader that had no majority. A read would
+            // overtake it, but this follows it, and tells the shard to refuse it from now on.
+            self.metadata.commit(empty_commit(file.inode)).await?;
             let page = self.metadata.content(file.inode, from).await?;
             let bytes = if is_in_bytes { self.committed_bytes(file.inode, &page, from).await? } else { Vec::new() };
             Ok((page, bytes))
@@ -286,7 +290,7 @@ impl Files {
             if matches!(error.errno, Errno::ENOENT | Errno::ESTALE) {
                 file.with(|state| state.mark_lost());
             }
-            self.failed(file, error);
+            self.server_failed(file, error);
         })?;
         if file.with(|state| state.resolve(&page, &bytes)) {
             file.recovered();
@@ -376,9 +380,29 @@ impl Files {
             _ if is_answered => state.requeue_commit(),
             _ => state.mark_in_doubt(),
         });
-        self.failed(file, &error);
+        if is_answered {
+            self.failed(file, &error);
+        } else {
+            self.server_failed(file, &error);
+        }
         Err(error)
     }
+}
+
+/// A commit that changes nothing.
+fn empty_commit(inode: InodeId) -> Commit {
+    let file = FileCommit {
+        inode,
+        cut: None,
+        punch: Vec::new(),
+        content: CommitContent::Extents(Vec::new()),
+        size: 0,
+        change: AttrChange::default(),
+        changed: None,
+        base: None,
+        moved: false,
+    };
+    Commit { files: vec![file], segments: Vec::new() }
 }
 
 /// Whether the uncommitted bytes fit into a shared segment, and no upload of them has started.

@@ -177,9 +177,14 @@ impl OpenFile {
 
     /// Records a failed upload or commit. Every handle reports it once.
     pub(crate) fn fail(&self, error: &FsError) {
+        self.postpone(error);
+        self.failures.fetch_add(1, Ordering::AcqRel);
+    }
+
+    /// Records a failure that no handle reports. The next commit tries again.
+    pub(crate) fn postpone(&self, error: &FsError) {
         *self.failure.lock() = Some(error.clone());
         self.failing.store(true, Ordering::Release);
-        self.failures.fetch_add(1, Ordering::AcqRel);
     }
 
     /// A commit succeeded, so operations by name need not report earlier failures.

@@ -13,7 +13,7 @@ use dashmap::{DashMap, DashSet};
 use pando_metaclient::clock::now;
 use pando_metaclient::mount_state::MountState;
 use pando_segments::Store;
-use pando_types::{Attr, Errno, FileKind, FsError, InodeId, SegmentId, SessionId};
+use pando_types::{Attr, Errno, ErrorKind, FileKind, FsError, InodeId, SegmentId, SessionId};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Semaphore, mpsc, watch};
 
@@ -299,9 +299,27 @@ impl Files {
 
     /// Logs that an upload or a commit failed, and records the error for every handle.
     pub(super) fn failed(&self, file: &OpenFile, error: &FsError) {
+        if error.quoted_outage().is_some() {
+            return self.server_failed(file, error);
+        }
+        self.log_failure(file, error);
+        file.fail(error);
+    }
+
+    /// The same for a call to the servers. If they were only missing, later calls do not fail for
+    /// that: a program would end although all its bytes can still be saved.
+    pub(super) fn server_failed(&self, file: &OpenFile, error: &FsError) {
+        self.log_failure(file, error);
+        if error.kind == ErrorKind::Unavailable && !file.with(|state| state.lost) {
+            file.postpone(error);
+        } else {
+            file.fail(error);
+        }
+    }
+
+    fn log_failure(&self, file: &OpenFile, error: &FsError) {
         tracing::error!(file = self.metadata.path(file.inode), %error, "written bytes could not be committed");
         self.kernel_versions.remove(&file.inode);
-        file.fail(error);
     }
 
     pub(super) fn leave(&self, inode: InodeId) {

@@ -83,6 +83,9 @@ pub(crate) struct FakeServer {
     pub(crate) released: Mutex<Vec<InodeId>>,
     /// One value for each coming commit that gets no answer: whether the commit is applied anyway.
     pub(crate) unanswered: Mutex<Vec<bool>>,
+    /// The next commit gets no answer, and is applied just before the one after it.
+    pub(crate) lacks_majority: AtomicBool,
+    in_log: Mutex<Option<Commit>>,
     /// Extents in one page; 0 is no limit.
     pub(crate) page: AtomicU64,
     /// The registered staging disks.
@@ -265,6 +268,12 @@ impl Metadata for FakeServer {
         Box::pin(async move {
             tokio::task::yield_now().await;
             self.commits.fetch_add(1, Ordering::Relaxed);
+            let earlier = self.in_log.lock().unwrap().take();
+            earlier.iter().for_each(|earlier| drop(self.apply_all(earlier)));
+            if self.lacks_majority.swap(false, Ordering::Relaxed) {
+                *self.in_log.lock().unwrap() = Some(commit);
+                return Err(FsError::unavailable("no majority"));
+            }
             let unanswered = self.unanswered.lock().unwrap().pop();
             let results = if unanswered == Some(false) { Vec::new() } else { self.apply_all(&commit) };
             match unanswered {

@@ -208,6 +208,22 @@ async fn a_commit_without_an_answer_appends_once() {
 
 /// Bytes that another client wrote, or moved to a segment, are not mistaken for this append.
 #[tokio::test]
+async fn append_that_waits_in_the_log_is_not_doubled_and_fails_no_other_handle() {
+    for length in [100, 300_000, 5 * MIB] {
+        let setup = setup(64 * MIB).await;
+        setup.server.create(InodeId(1));
+        let (syncing, other) = (open(&setup.files, APPEND).await, open(&setup.files, APPEND).await);
+        let own = Random::new(1).bytes(length);
+        append(&setup.files, syncing, &own).await;
+        setup.server.lacks_majority.store(true, std::sync::atomic::Ordering::Relaxed);
+        assert!(setup.files.fsync(syncing).await.is_err());
+        append(&setup.files, other, b"later").await;
+        assert_eq!(setup.close(other).await, Ok(()));
+        assert!(setup.read_elsewhere(1).await == [&own[..], b"later"].concat(), "{length}");
+    }
+}
+
+#[tokio::test]
 async fn an_append_without_an_answer_is_found_among_others() {
     for (applied, expected) in [(false, "tick tock tick "), (true, "tick tick tock ")] {
         for moved in [false, true] {
