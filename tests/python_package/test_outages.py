@@ -24,7 +24,7 @@ def test_outage_is_named_at_once_and_costs_no_other_path_and_no_written_byte(cap
             cluster.add_node("--pool", "own")
         cluster.ask_until_answered("tenant create apart --root /apart --pool own")
         wait_until("a shard in the pool", lambda: cluster.shards()[-1].members == [4, 5, 6])
-        with pando.connect(cluster.address) as fs, ThreadPoolExecutor(1) as thread:
+        with pando.connect(cluster.address) as fs, ThreadPoolExecutor(3) as threads:
             fs.write("/healthy", b"1")
             # Each of these names is in the root, and its file in the shard that stops.
             fs.write_many({f"/apart/{number}": b"2" for number in range(FILES)})
@@ -32,11 +32,14 @@ def test_outage_is_named_at_once_and_costs_no_other_path_and_no_written_byte(cap
                 fs.rename(f"/apart/{number}", f"/{number}")
             file = fs.open("/apart/large", "wb")
             file.write(data)
+            log = fs.open("/apart/log", "ab", buffering=0)
 
             for node in (4, 5, 6):
                 cluster.servers[node].kill()
             begun = time.time()
-            synced = thread.submit(fs.sync, file)
+            synced = threads.submit(fs.sync, file)
+            appended = threads.submit(log.write, b"line")
+            created = threads.submit(fs.write_many, {f"/apart/d/{n}": b"3" for n in range(FILES)})
             paths = ["/healthy", *(f"/{number}" for number in range(FILES))]
             healthy, *failed = fs.stat_many(paths, return_exceptions=True)
             assert healthy.st_size == 1
@@ -46,11 +49,15 @@ def test_outage_is_named_at_once_and_costs_no_other_path_and_no_written_byte(cap
             [warning] = [record for record in caplog.records if record.name == "pando"]
             assert "shard 1 has no majority" in warning.message
             assert warning.created - begun < CALL_SECONDS - 5
-            with pytest.raises(OSError, match="has no majority"):
-                synced.result()
+            for call in (synced, created):
+                with pytest.raises(OSError, match="has no majority"):
+                    call.result(timeout=2 * CALL_SECONDS)
+            assert appended.result() == 4
 
             for node in (4, 5, 6):
                 cluster.launch_node(node, None, "--pool", "own", "--json")
             cluster.wait_ready()
             file.close()
+            log.close()
+            assert fs.read("/apart/log") == b"line"
             assert fs.read("/apart/large") == data

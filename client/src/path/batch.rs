@@ -118,12 +118,17 @@ impl PathClient {
         }
         let parents = self.find_all(by_parent.keys().cloned().map(Some).collect(), false).await;
         let mut creations = Vec::new();
+        let mut results = vec![None; files.len()];
         for (parent, names) in parents.into_iter().zip(by_parent.into_values()) {
-            if let Some(Ok(parent)) = parent {
-                creations.push(self.create_in(parent, names, files, mode));
+            match parent {
+                Some(Ok(parent)) => creations.push(self.create_in(parent, names, files, mode)),
+                // Each single call would wait for that shard again.
+                Some(Err(error)) if error.quoted_outage().is_some() => {
+                    names.into_values().for_each(|at| results[at] = Some(Err(error.clone())));
+                }
+                _ => {}
             }
         }
-        let mut results = vec![None; files.len()];
         let created: Vec<_> = stream::iter(creations).buffer_unordered(DIRECTORIES_PARALLEL_MAX).collect().await;
         created.into_iter().flatten().for_each(|(at, result)| results[at] = Some(result));
         results

@@ -4,6 +4,7 @@ import errno
 import io
 import os
 from collections.abc import Callable
+from contextlib import suppress
 from typing import IO, Any
 
 from . import _pando
@@ -71,7 +72,11 @@ class RawClusterFile(io.RawIOBase):
         if not self._writes:
             raise io.UnsupportedOperation("File not open for writing")
         count = self._file().write(memory_of(buffer), self._position)
-        self._position = self._stat().st_size if "a" in self.mode else self._position + count
+        self._position += count
+        if "a" in self.mode:
+            # The bytes are taken. After an error, a buffer would append them again.
+            with suppress(OSError):
+                self._position = self._stat().st_size
         return count
 
     def seek(self, offset: int, whence: int = os.SEEK_SET, /) -> int:

@@ -167,7 +167,7 @@ impl ClusterTransport {
 
     pub(crate) async fn write(&self, path: &Path, bytes: &[u8]) -> Result<(), FsError> {
         let file = self.paths.open(path, OpenOptions::WRITE.create(FILE_MODE).truncate()).await?;
-        write_all(&file, 0, bytes).await?;
+        write_all(&file, 0, bytes, &mut 0).await?;
         file.close().await
     }
 
@@ -269,11 +269,11 @@ async fn read_pieces(
     Ok(count)
 }
 
-pub(crate) async fn write_all(file: &PathFile, offset: u64, bytes: &[u8]) -> Result<(), FsError> {
-    let mut written = 0;
-    while written < bytes.len() {
-        let piece = &bytes[written..bytes.len().min(written + TRANSFER_BYTES)];
-        written += file.write(offset.saturating_add(written as u64), piece).await?;
+/// `written` counts the bytes that the file has taken, also after an error.
+pub(crate) async fn write_all(file: &PathFile, offset: u64, bytes: &[u8], written: &mut usize) -> Result<(), FsError> {
+    while *written < bytes.len() {
+        let piece = &bytes[*written..bytes.len().min(*written + TRANSFER_BYTES)];
+        *written += file.write(offset.saturating_add(*written as u64), piece).await?;
     }
     Ok(())
 }

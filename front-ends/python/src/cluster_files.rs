@@ -70,7 +70,7 @@ impl CheckpointFiles for ClusterFiles<'_> {
 
     fn write_like(&self, path: &Path, model: &Path, bytes: &[u8]) -> io::Result<()> {
         let file = self.wait(self.paths().create_like(path, model))?;
-        self.wait(write_all(&file, 0, bytes))?;
+        self.wait(write_all(&file, 0, bytes, &mut 0))?;
         self.wait(file.close())
     }
 

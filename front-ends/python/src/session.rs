@@ -13,7 +13,7 @@ use pando_client::protection::FILE_MODE;
 use pando_client::{CacheGroupConfig, Client, ClientConfig, Errno, FsError, InodeId, TenantName, Tls, TlsFiles};
 use pando_mount_socket::FileStatus;
 use pando_types::Attr;
-use pyo3::exceptions::PyValueError;
+use pyo3::exceptions::{PyOSError, PyValueError};
 use pyo3::prelude::*;
 
 use crate::batches::Batches;
@@ -36,6 +36,7 @@ pub(crate) struct ClusterSession {
 pub(crate) struct ClusterFile {
     /// `None` after the close.
     file: Mutex<Option<Arc<PathFile>>>,
+    appends: bool,
     transport: Arc<ClusterTransport>,
 }
 
@@ -127,12 +128,16 @@ impl ClusterSession {
         options = if has(libc::O_TRUNC) { options.truncate() } else { options };
         options = if has(libc::O_APPEND) { options.append() } else { options };
         let file = wait(py, &self.transport.runtime, self.transport.paths.open(as_path(path), options))?;
-        Ok(ClusterFile { file: Mutex::new(Some(Arc::new(file))), transport: self.transport.clone() })
+        Ok(ClusterFile {
+            file: Mutex::new(Some(Arc::new(file))),
+            appends: has(libc::O_APPEND),
+            transport: self.transport.clone(),
+        })
     }
 
     fn create_like(&self, py: Python<'_>, path: &[u8], model: &[u8]) -> PyResult<ClusterFile> {
         let file = wait(py, &self.transport.runtime, self.transport.paths.create_like(as_path(path), as_path(model)))?;
-        Ok(ClusterFile { file: Mutex::new(Some(Arc::new(file))), transport: self.transport.clone() })
+        Ok(ClusterFile { file: Mutex::new(Some(Arc::new(file))), appends: false, transport: self.transport.clone() })
     }
 
     fn mkdir_like(&self, py: Python<'_>, path: &[u8], model: &[u8]) -> PyResult<()> {
@@ -224,8 +229,12 @@ impl ClusterFile {
 
     fn write(&self, py: Python<'_>, buffer: &Bound<'_, PyAny>, offset: u64) -> PyResult<usize> {
         let (file, buffer) = (self.file(false)?, LentBuffer::new(buffer)?);
-        wait(py, &self.transport.runtime, cluster::write_all(&file, offset, buffer.bytes()))?;
-        Ok(buffer.bytes().len())
+        let mut written = 0;
+        match wait(py, &self.transport.runtime, cluster::write_all(&file, offset, buffer.bytes(), &mut written)) {
+            // After an error, a buffer would append the first part again.
+            Err(error) if self.appends && written > 0 && error.is_instance_of::<PyOSError>(py) => Ok(written),
+            result => result.map(|()| written),
+        }
     }
 
     fn stat(&self, py: Python<'_>) -> PyResult<StatusFields> {
