@@ -72,6 +72,8 @@ pub async fn coordinator_dies(world: Arc<World>) {
             if is_overdue {
                 break;
             }
+            // Else a rename could wait through several outages, and pass its deadline.
+            sleep(Duration::from_secs(3)).await;
         }
         is_over.store(true, Ordering::Relaxed);
     };
