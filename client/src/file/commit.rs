@@ -279,8 +279,8 @@ impl Files {
         let evidence = file.with(|state| state.in_doubt().map(|evidence| (evidence.from, evidence.is_in_bytes())));
         let Some((from, is_in_bytes)) = evidence else { return Ok(()) };
         let found = async {
-            // The commit may still be in the log of a leader that had no majority. A read would
-            // overtake it, but this follows it, and tells the shard to refuse it from now on.
+            // The commit may still be in the log of a leader that had no majority. A read could
+            // come before it. An empty commit comes after it, and makes the shard refuse it later.
             self.metadata.commit(empty_commit(file.inode)).await?;
             let page = self.metadata.content(file.inode, from).await?;
             let bytes = if is_in_bytes { self.committed_bytes(file.inode, &page, from).await? } else { Vec::new() };

@@ -306,8 +306,8 @@ impl Files {
         file.fail(error);
     }
 
-    /// The same for a call to the servers. If they were only missing, later calls do not fail for
-    /// that: a program would end although all its bytes can still be saved.
+    /// Records a failed call to the servers. An outage that has lost no bytes is not reported to
+    /// later calls, because the error would end a program whose file can still be saved.
     pub(super) fn server_failed(&self, file: &OpenFile, error: &FsError) {
         self.log_failure(file, error);
         if error.kind == ErrorKind::Unavailable && !file.with(|state| state.lost) {

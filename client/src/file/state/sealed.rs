@@ -29,7 +29,7 @@ pub(crate) enum BlockStatus {
     Storing,
     /// In its segment.
     Stored,
-    /// In memory or spilled, and the last upload failed. Or in a segment that a commit has used up.
+    /// Must be uploaded again: the last upload failed, or its commit got no answer.
     Failed,
 }
 

@@ -212,7 +212,8 @@ async fn append_that_waits_in_the_log_is_not_doubled_and_fails_no_other_handle()
     for length in [100, 300_000, 5 * MIB] {
         let setup = setup(64 * MIB).await;
         setup.server.create(InodeId(1));
-        let (syncing, other) = (open(&setup.files, APPEND).await, open(&setup.files, APPEND).await);
+        let syncing = open(&setup.files, APPEND).await;
+        let other = open(&setup.files, APPEND).await;
         let own = Random::new(1).bytes(length);
         append(&setup.files, syncing, &own).await;
         setup.server.lacks_majority.store(true, std::sync::atomic::Ordering::Relaxed);

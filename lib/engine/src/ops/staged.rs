@@ -10,7 +10,7 @@ use crate::kv::View;
 use crate::txn::Txn;
 
 /// EINVAL outside shard 0, or if the folder is an empty string or too long. ENOSPC for too many
-/// sessions. The oldest record of a loss gives way.
+/// sessions. To make space, the oldest record of a loss is deleted.
 pub(super) fn set<V: View>(txn: &mut Txn<'_, V>, session: SessionId, folder: Option<&str>) -> Result<Reply, OpError> {
     let is_valid = folder.is_none_or(|folder| (1..=STAGED_PLACE_BYTES_MAX).contains(&folder.len()));
     if txn.shard() != ShardId(0) || !is_valid {
