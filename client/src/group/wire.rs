@@ -138,9 +138,8 @@ impl MemberWire {
 
     pub async fn receive_bytes(&mut self, length: usize) -> io::Result<Bytes> {
         let mut buffer = ReadBuffer::new(length);
-        let mut unfilled = buffer.bytes_mut();
-        while !unfilled.is_empty() {
-            if self.patience.wait(self.link.stream.read_buf(&mut unfilled)).await? == 0 {
+        while !buffer.is_full() {
+            if self.patience.wait(buffer.fill_some(&mut self.link.stream)).await? == 0 {
                 return Err(ErrorKind::UnexpectedEof.into());
             }
             if let Patience::WhileHeard(heard) = &self.patience {

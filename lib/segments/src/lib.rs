@@ -24,7 +24,9 @@ pub use error::SegmentError;
 pub use faults::{Fault, StoreFaults, StoreOperation};
 pub use format::SegmentOwner;
 pub use store::foreign::{ForeignBuckets, ForeignStore, ListedObject, ObjectPage};
-pub use store::{DeletedSegments, Disk, Environment, Listed, ReadBuffer, Store, StoreConfig, StoreRetryPolicy};
+pub use store::{
+    DeletedSegments, Disk, Environment, Listed, ReadBuffer, Store, StoreConfig, StoreRetryPolicy, read_range,
+};
 pub use writer::Writer;
 
 #[deprecated(note = "use `StoreRetryPolicy`")]

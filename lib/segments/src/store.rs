@@ -58,6 +58,7 @@ pub use self::chunk_buffer::ReadBuffer;
 pub use self::environment::Environment;
 pub use self::garbage::DeletedSegments;
 pub use self::local::Disk;
+pub use self::local::read_range;
 use self::objects::Objects;
 use self::reader::{RangeEnd, Reader};
 pub use self::retry::StoreRetryPolicy;

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use pando_segments::{ReadBuffer, crc32c};
+use pando_segments::{crc32c, read_range};
 use pando_types::cache_group::MemberId;
 use pando_types::cache_group::message::{BLOCK_BYTES, BlockChecks, PieceHeader, PieceId};
 use pando_types::{Format, SegmentId, codec, input};
@@ -184,9 +184,10 @@ pub(super) fn open(path: &Path, piece: &HeldPiece, blocks: Range<u32>) -> io::Re
 pub(super) fn read(path: &Path, piece: &HeldPiece, blocks: Range<u32>) -> io::Result<PieceBlocks> {
     let first = blocks.start;
     let (file, checks) = open(path, piece, blocks.clone())?;
-    let mut buffer = ReadBuffer::new(blocks::length(piece.id, blocks, checks.segment_bytes));
-    file.read_exact_at(buffer.bytes_mut(), offset_of(first))?;
-    Ok(PieceBlocks { piece: piece.id, first, checks, bytes: buffer.into_bytes() })
+    let start = offset_of(first);
+    let length = blocks::length(piece.id, blocks, checks.segment_bytes);
+    let bytes = read_range(&file, start..start + length as u64)?;
+    Ok(PieceBlocks { piece: piece.id, first, checks, bytes })
 }
 
 fn write(path: &Path, piece: &HeldPiece, blocks: Option<&PieceBlocks>, pinned_until: Option<u64>) -> io::Result<()> {

@@ -13,10 +13,13 @@ use nix::errno::Errno;
 use nix::libc;
 use pando_segments::ReadBuffer;
 use pando_types::cache_group::message::{BLOCK_BYTES, BlockChecks, PIECE_BYTES, PieceHeader, PieceId};
-use rustix::pipe::{PipeFlags, SpliceFlags, pipe_with, splice};
+use rustix::pipe::{PipeFlags, SpliceFlags, fcntl_setpipe_size, pipe_with, splice};
 
 use super::{HeldPiece, add_to_header, checks_of};
 use crate::group::blocks::{self, PieceBlocks};
+
+/// A larger pipe needs fewer calls, but counts against a limit that the user's other pipes share.
+const PIPE_BYTES_MAX: usize = 256 << 10;
 
 pub(super) struct LazyPiece {
     header: PieceHeader,
@@ -56,10 +59,11 @@ impl LazyPiece {
         let first = blocks.start;
         let checks = checks_of(&self.header, piece, blocks.clone())?;
         let length = blocks::length(piece, blocks, checks.segment_bytes);
-        let mut buffer = ReadBuffer::new(length);
-        // SAFETY: both ranges have this length, and no thread writes while `self` is borrowed.
-        unsafe { self.mapping.as_ptr().add(offset(first, length)).copy_to(buffer.bytes_mut().as_mut_ptr(), length) };
-        Ok(PieceBlocks { piece, first, checks, bytes: buffer.into_bytes() })
+        let bytes = ReadBuffer::new(length).filled_by(|buffer| {
+            // SAFETY: both ranges have this length, and no thread writes while `self` is borrowed.
+            unsafe { self.mapping.as_ptr().add(offset(first, length)).copy_to(buffer.as_mut_ptr(), length) };
+        });
+        Ok(PieceBlocks { piece, first, checks, bytes })
     }
 }
 
@@ -73,6 +77,9 @@ impl PagePipe {
         let length = blocks::length(piece.id, blocks.clone(), checks.segment_bytes);
         let start = offset(blocks.start, length);
         let (read_end, write_end) = pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK)?;
+        if length >= PIPE_BYTES_MAX {
+            let _ = fcntl_setpipe_size(&write_end, PIPE_BYTES_MAX);
+        }
         let mut pipe = PagePipe { piece, read_end, write_end, waiting: start..start + length, queued_bytes: 0 };
         pipe.fill()?;
         Ok((pipe, checks))

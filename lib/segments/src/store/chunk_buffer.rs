@@ -6,11 +6,13 @@
 //! Invariant: the idle buffers are at most a quarter of those in use. So they shrink with the
 //! caches that hold the others, and a process that reads nothing has none.
 
+use std::io;
 use std::ops::RangeInclusive;
 
-use bytes::Bytes;
+use bytes::{BufMut, Bytes};
 use memmap2::{Advice, MmapMut};
 use parking_lot::Mutex;
+use tokio::io::{AsyncRead, AsyncReadExt};
 
 /// The part of a buffer that lies in huge pages.
 const HUGE_BYTES: usize = 4 << 20;
@@ -73,26 +75,52 @@ impl ChunkBuffer {
     }
 }
 
-/// A buffer of any length. It may have bytes of an earlier use, so its user must fill all of it.
+/// A buffer of any length, which is filled from its start. It is not zeroed first.
 pub struct ReadBuffer {
     chunk: Option<ChunkBuffer>,
     other: Vec<u8>,
+    length: usize,
 }
 
 impl ReadBuffer {
     pub fn new(length: usize) -> ReadBuffer {
         let chunk = ChunkBuffer::take(length as u64);
-        ReadBuffer { other: vec![0; if chunk.is_some() { 0 } else { length }], chunk }
+        ReadBuffer { other: Vec::with_capacity(if chunk.is_some() { 0 } else { length }), chunk, length }
     }
 
-    pub fn bytes_mut(&mut self) -> &mut [u8] {
-        self.chunk.as_mut().map_or(&mut self.other, ChunkBuffer::unfilled)
+    pub fn is_full(&self) -> bool {
+        self.chunk.as_ref().map_or(self.other.len(), |chunk| chunk.filled) == self.length
     }
 
+    /// Reads once. Returns 0 at the end of the stream, and if the buffer is full.
+    pub async fn fill_some(&mut self, stream: &mut (impl AsyncRead + Unpin)) -> io::Result<usize> {
+        let Some(chunk) = &mut self.chunk else {
+            let room = self.length - self.other.len();
+            return stream.read_buf(&mut (&mut self.other).limit(room)).await;
+        };
+        let length = stream.read(chunk.unfilled()).await?;
+        chunk.advance(length);
+        Ok(length)
+    }
+
+    /// Lets `fill` write the whole buffer. Until then it may have bytes of an earlier use.
+    pub fn filled_by(mut self, fill: impl FnOnce(&mut [u8])) -> Bytes {
+        match &mut self.chunk {
+            Some(chunk) => {
+                fill(chunk.unfilled());
+                chunk.advance(chunk.length);
+            }
+            None => {
+                self.other.resize(self.length, 0);
+                fill(&mut self.other);
+            }
+        }
+        self.into_bytes()
+    }
+
+    /// The filled part.
     pub fn into_bytes(self) -> Bytes {
-        let Some(mut chunk) = self.chunk else { return self.other.into() };
-        chunk.advance(chunk.length);
-        chunk.into_bytes()
+        self.chunk.map_or_else(|| self.other.into(), ChunkBuffer::into_bytes)
     }
 }
 
@@ -126,6 +154,20 @@ impl Drop for ChunkBuffer {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn read_buffer_takes_its_length_from_a_stream_and_no_more() {
+        let sent = Vec::from_iter((0..5 << 20).map(|at: usize| (at % 251) as u8));
+        for length in [0, 1, 100_000, 4 << 20] {
+            let mut stream = AsyncReadExt::chain(&sent[..7], &sent[7..]);
+            let mut buffer = ReadBuffer::new(length);
+            while !buffer.is_full() {
+                assert!(buffer.fill_some(&mut stream).await.unwrap() > 0);
+            }
+            assert!(buffer.into_bytes() == sent[..length]);
+            assert_eq!(stream.read_u8().await.unwrap(), sent[length]);
+        }
+    }
 
     #[test]
     fn buffers_are_used_again_and_none_outlives_the_last_reader() {

@@ -160,7 +160,7 @@ fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 }
 
 /// Reads a range into a buffer that is not zeroed first. A shorter file gives fewer bytes.
-pub(super) fn read_range(file: &File, range: Range<u64>) -> io::Result<Bytes> {
+pub fn read_range(file: &File, range: Range<u64>) -> io::Result<Bytes> {
     if let Some(mut buffer) = ChunkBuffer::take(range.end - range.start) {
         while !buffer.unfilled().is_empty() {
             let at = range.end - buffer.unfilled().len() as u64;
