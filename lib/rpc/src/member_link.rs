@@ -67,7 +67,8 @@ impl MemberLink {
         match peer_uid(local, peer) {
             Some(uid) if is_trusted(uid) => Ok(()),
             None if is_remote && matches!(access, Access::Anybody) => Ok(()),
-            _ => Err(refusal("it is run by another user; run all members as one user, or with --tls")),
+            None => Err(refusal("its user is unknown: it has hung up, or is on another machine")),
+            Some(_) => Err(refusal("it is run by another user; run all members as one user, or with --tls")),
         }
     }
 }
