@@ -121,6 +121,24 @@ def test_job_takes_the_memory_back_and_reads_go_on(rig):
             member.check_alive()
 
 
+def test_member_claims_no_more_memory_than_its_machine_has(rig):
+    (mount,) = rig.members(1, "--cache-memory", "900T")
+    machine_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    assert 0 < metric(mount, "cache_group_capacity_bytes") <= machine_bytes
+    assert "--cache-memory is cut" in mount.output()
+
+
+def test_slow_read_and_failed_warm_name_the_group(rig):
+    files = rig.fill(1, MIB // 2)
+    holder = rig.member("holder")
+    reader = rig.member("reader", "--cache-take-only", "--slow-operation", "200ms")
+    rig.store.reset(Distance(get_seconds=0.6, tail_seconds=0))
+    rig.epoch(reader, files)
+    harness.wait_until("the line", lambda: "ms: cache group" in reader.output())
+    holder.kill()
+    assert "no member answers" in harness.attempt("warm", "--group", reader.point).stderr
+
+
 def test_gateway_and_guest_read_from_the_group(rig):
     files = rig.fill(1, MIB)
     (mount,) = rig.members(1)

@@ -7,6 +7,8 @@ use pando_types::cache_group::CacheGroupName;
 use pando_types::hash::fnv1a;
 use tokio::net::{TcpListener, UdpSocket, lookup_host};
 
+use crate::memory::host::HostSampler;
+
 /// How a client takes part in a cache group. See [`crate::Client::join_cache_group`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
@@ -47,9 +49,19 @@ impl CacheGroupConfig {
         }
     }
 
+    /// A member owns pieces in proportion to its room, so it must not claim more than it can have.
     pub(crate) fn held_memory_bytes(&self, has_disk: bool) -> u64 {
         let default = if has_disk { 0 } else { Self::MEMORY_BYTES_DEFAULT };
-        if self.is_take_only { 0 } else { self.memory_bytes.unwrap_or(default) }
+        let wanted = if self.is_take_only { 0 } else { self.memory_bytes.unwrap_or(default) };
+        // It is 0 without /proc.
+        let limit_bytes = HostSampler::limits().limit_bytes();
+        if limit_bytes == 0 || wanted <= limit_bytes {
+            return wanted;
+        }
+        if self.memory_bytes.is_some() {
+            tracing::warn!(limit_bytes, "--cache-memory is cut to the memory of this machine or container");
+        }
+        limit_bytes
     }
 
     pub(super) fn rack_hash(&self) -> u64 {

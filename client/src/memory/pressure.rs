@@ -45,6 +45,13 @@ pub(crate) struct MemorySignals {
     pub group: Option<GroupSample>,
 }
 
+impl MemorySignals {
+    /// The memory of the host, or of the group if that has less.
+    pub fn limit_bytes(&self) -> u64 {
+        self.group.map_or(u64::MAX, |group| group.limit_bytes).min(self.total_bytes)
+    }
+}
+
 /// One sample of a control group that has a memory limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct GroupSample {
@@ -172,7 +179,7 @@ fn by_stalls(stalls: Stalls) -> Level {
 /// The default budget: 2 % of the memory of the host or group, within 512 MiB to 16 GiB, but at
 /// most a quarter of that memory.
 pub(crate) fn buffer_bytes(signals: &MemorySignals, floor_bytes: u64) -> u64 {
-    let limit = signals.group.map_or(u64::MAX, |group| group.limit_bytes).min(signals.total_bytes);
+    let limit = signals.limit_bytes();
     (limit / 50).clamp(512 << 20, 16 << 30).min(limit / 4).max(floor_bytes)
 }
 
