@@ -15,9 +15,10 @@ import harness
 from far.store import FAR, NEAR, Distance
 from far.systems import cpu_seconds
 
-from .rig import GROUP, MIB, damage, memory_limit, read, started, wait_for_members, write
+from .rig import GROUP, MIB, damage, memory_limit, metric, read, started, wait_for_members, write
 
 ROUNDS = 5
+READS_MAX = 10
 SLOW_MOTION = Distance(0.3, 0.45, 1 / 7e6, 0)
 JOB = "import time; t = time.monotonic(); x = b'x' * (1700 << 20); print(time.monotonic() - t)"
 
@@ -56,29 +57,37 @@ def shuffled_epoch(mounts, files, seed):
         list(pool.map(work, range(2 * len(mounts))))
 
 
-def epoch_from_own_caches(rig, files):
+def epochs_from_own_caches(rig, files):
     """The floor of a group's epoch: no byte comes from another process."""
     caches = [rig.folder / f"whole-{number}" for number in range(4)]
     mounts = [rig.mount_service("--memory-max", "128M", "--local-cache", cache) for cache in caches]
     shuffled_epoch(mounts, files, 2)
-    return timed(shuffled_epoch, mounts, files, 2)
+    return [timed(shuffled_epoch, mounts, files, 2) for _ in range(3)]
+
+
+def second_epoch(rig, files, *flags):
+    """The seconds, and the MiB from the store."""
+    with ExitStack() as stack:
+        folder = stack.enter_context(harness.folder())
+        sized = (*flags, "--local-cache-size", "128M", "--memory-max", "128M", "--local-cache")
+        mounts = [stack.enter_context(rig.mount_service(*sized, folder / n)) for n in "abcd"]
+        shuffled_epoch(mounts, files, 1)
+        rig.fetched_mib()
+        rig.store.reset(FAR)
+        return timed(shuffled_epoch, mounts, files, 2), rig.fetched_mib()
 
 
 def epoch():
+    ways = {"alone": (), "in a group": GROUP}
     for file_kib in (128, 1024):
         with started() as rig:
             files = rig.fill((384 << 10) // file_kib, file_kib << 10)
-            for title, flags in (("alone", ()), ("in a group", GROUP)):
-                caches = [rig.folder / f"{title}-{number}" for number in range(4)]
-                sized = (*flags, "--local-cache-size", "128M", "--memory-max", "128M")
-                mounts = [rig.mount_service(*sized, "--local-cache", cache) for cache in caches]
-                shuffled_epoch(mounts, files, 1)
-                rig.fetched_mib()
-                rig.store.reset(FAR)
-                seconds = timed(shuffled_epoch, mounts, files, 2)
-                load = f"second epoch, 384 MiB in files of {file_kib} KiB, {title}"
-                print(f"{load}: {seconds:.2f} s, {rig.fetched_mib()} MiB from the store")
-            print(f"  from caches that have it all: {epoch_from_own_caches(rig, files):.2f} s")
+            rounds = [[second_epoch(rig, files, *way) for way in ways.values()] for _ in range(3)]
+            for title, *results in zip(ways, *rounds, strict=True):
+                seconds, fetched_mib = zip(*results, strict=True)
+                show(f"second epoch, 384 MiB in files of {file_kib} KiB, {title}", seconds, "s")
+                show("  from the store", fetched_mib, "MiB")
+            show("  from caches that have it all", epochs_from_own_caches(rig, files), "s")
 
 
 def faults():
@@ -105,12 +114,17 @@ def forget_pages(folder):
 
 
 def cpu_of_read(cluster, flags, holder):
-    with cluster.mount_service(*flags) as mount:
-        forget_pages(cluster.objects)
-        processes = [mount, holder] if holder else [mount]
-        before = sum(cpu_seconds(process.pid) for process in processes)
-        subprocess.run(["cat", mount.point / "file"], stdout=subprocess.DEVNULL, check=True)
-        return sum(cpu_seconds(process.pid) for process in processes) - before
+    """Reads again if the holder lacked pieces: some hosts take idle memory back within seconds."""
+    for _ in range(READS_MAX):
+        with cluster.mount_service(*flags) as mount:
+            forget_pages(cluster.objects)
+            processes = [mount, holder] if holder else [mount]
+            before = sum(cpu_seconds(process.pid) for process in processes)
+            subprocess.run(["cat", mount.point / "file"], stdout=subprocess.DEVNULL, check=True)
+            seconds = sum(cpu_seconds(process.pid) for process in processes) - before
+            if not holder or metric(mount, "cache_group_missed_bytes_total") == 0:
+                return seconds
+    sys.exit("the member does not keep its pieces; free 2 GiB of memory")
 
 
 def cpu():
@@ -132,10 +146,8 @@ def cpu():
                     cluster.service("cache", cluster.address, *group, *place)
                 )
                 ways[f"a member's {name}"] = ((*group, "--cache-take-only"), holder)
-            rounds = [
-                [cpu_of_read(cluster, *way) for way in ways.values()] for _ in range(ROUNDS + 1)
-            ]
-            for title, *seconds in zip(ways, *rounds[1:], strict=True):
+            rounds = [[cpu_of_read(cluster, *way) for way in ways.values()] for _ in range(ROUNDS)]
+            for title, *seconds in zip(ways, *rounds, strict=True):
                 show(f"CPU for a GiB from {title}{', TLS' if has_tls else ''}", seconds, "s")
 
 
@@ -154,29 +166,54 @@ def time_of_save(rig, mount, size_mib):
     return closed - began, closed - written
 
 
-def writer_with_partner(rig, group, folder):
-    def member(name):
-        staging = ("--staging", folder / f"{name}.staging", "--staged", "/", "--staged-copies", "2")
+def writer_with_partner(rig, group, own_folder, partner_folder):
+    def member(name, folder):
+        staging = ("--staging", folder / f"{group}-{name}", "--staged", "/", "--staged-copies", "2")
         return rig.mount_service("--cache-group", group, "--machine", name, *staging)
 
-    pair = [member("writer"), member("partner")]
+    pair = [member("writer", own_folder), member("partner", partner_folder)]
     wait_for_members(pair)
     return pair[0]
 
 
+def write_two_copies(folder, size_mib):
+    """The floor of a save with both copies on one disk."""
+
+    def write_segment(number):
+        with (folder / f"segment-{number}").open("wb", buffering=0) as file:
+            file.write(block)
+            os.fsync(file.fileno())
+
+    block = os.urandom(4 * MIB)
+    with ThreadPoolExecutor(16) as pool:
+        list(pool.map(write_segment, range(2 * size_mib // 4)))
+
+
+def time_of_disk(size_mib):
+    with harness.folder() as folder:
+        return timed(write_two_copies, folder, size_mib)
+
+
 def save():
-    with tempfile.TemporaryDirectory(dir="/dev/shm") as memory, started() as rig:
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as shared, started() as rig:
+        disk = rig.folder
+        memory = Path(shared)
         mounts = {
             "without staging": rig.mount_service(),
-            "with two copies on disk": writer_with_partner(rig, "disk", rig.folder),
-            "with two copies in memory": writer_with_partner(rig, "memory", Path(memory)),
+            "with two copies on one disk": writer_with_partner(rig, "disk", disk, disk),
+            "with one on disk and one in memory": writer_with_partner(rig, "both", disk, memory),
+            "with two copies in memory": writer_with_partner(rig, "memory", memory, memory),
         }
         for size_mib in (64, 512):
-            rounds = [[time_of_save(rig, m, size_mib) for m in mounts.values()] for _ in range(3)]
+            rounds = [
+                [time_of_save(rig, mount, size_mib) for mount in mounts.values()]
+                for _ in range(ROUNDS)
+            ]
             for title, *times in zip(mounts, *rounds, strict=True):
                 whole, close = zip(*times, strict=True)
                 show(f"saving {size_mib} MiB, store in slow motion, {title}", whole, "s")
                 show("  of which close", close, "s")
+            show("the disk alone, two copies", [time_of_disk(size_mib) for _ in range(3)], "s")
 
 
 def job():
