@@ -55,6 +55,16 @@ pub struct Checkpoint {
     pub ranks: u32,
 }
 
+/// The result of [`prune_with_report`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PruneReport {
+    /// The checkpoints that were deleted, or would be.
+    pub deleted: Vec<PathBuf>,
+    /// Those that stay because no newer one is known to be wholly in the store.
+    pub kept_for_upload: Vec<PathBuf>,
+}
+
 /// A checkpoint that was begun but not published.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Staged {
@@ -125,7 +135,13 @@ pub fn prune(directory: &Path, keep: usize) -> io::Result<Vec<PathBuf>> {
 
 /// The checkpoints that [`prune`] would delete.
 pub fn prunable(directory: &Path, keep: usize) -> io::Result<Vec<PathBuf>> {
-    listing::prunable(&local_files(), directory, keep)
+    prune_with_report(directory, keep, true).map(|report| report.deleted)
+}
+
+/// [`prune`], or [`prunable`] for a dry run, with the checkpoints that stay beyond `keep`.
+pub fn prune_with_report(directory: &Path, keep: usize, is_dry_run: bool) -> io::Result<PruneReport> {
+    let prune = if is_dry_run { listing::prunable } else { listing::prune_with_report };
+    prune(&local_files(), directory, keep)
 }
 
 fn local_files() -> MountedFiles<'static> {

@@ -6,6 +6,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import harness
+import pytest
 from far.store import NEAR
 
 from .rig import MIB, metric, read, wait_for_members, write
@@ -124,8 +125,42 @@ def test_prune_keeps_the_last_checkpoint_that_the_store_has(rig):
     rig.store.reset(NO_UPLOADS)
     for name in "34":
         save(writer, name, 2 * MIB)
+    prune = ("checkpoint", "prune", writer.point / "run", "--keep", "1")
+    planned = harness.ask(*prune, "--dry-run")
+    assert planned["would_delete"] == [f"{writer.point}/run/1"]
+    assert planned["kept_for_upload"] == [f"{writer.point}/run/3", f"{writer.point}/run/2"]
+    assert "2 checkpoints kept until the store has all of a newer one\n  3\n" in harness.run(*prune)
     assert left_by_prune() == ["2", "3", "4"]
     rig.store.reset(NEAR)
     writer.crash()
     harness.run("flush", writer.point)
     assert left_by_prune() == ["4"]
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_next_mount_notices_a_segment_that_has_left_the_folder(rig, is_damaged):
+    def is_uploaded():
+        return metric(writer, "staging_bytes") == 0 and "writer.staging" not in status()
+
+    def status():
+        return harness.attempt("status", rig.address).stdout
+
+    writer = rig.stager("writer")
+    save(writer, "1")
+    harness.run("flush", writer.point)
+    rig.store.reset(NO_UPLOADS)
+    save(writer, "2")
+    assert "writer.staging" in status()
+    writer.kill()
+    if is_damaged:
+        max(rig.folder.glob("writer.staging/*/??/*"), key=os.path.getsize).unlink()
+    rig.store.reset(NEAR)
+    writer.start()
+    harness.wait_until("the uploads", is_uploaded)
+    assert ("segments are gone" in writer.output()) == is_damaged
+    assert int(os.getxattr(writer.point, "pando.uploading")) == is_damaged
+    harness.run("checkpoint", "prune", writer.point / "run", "--keep", "1")
+    assert (writer.point / "run/1").exists() == is_damaged
+    writer.stop()
+    writer.start()
+    assert "segments are gone" not in writer.output()

@@ -91,14 +91,12 @@ pub fn run(args: &CheckpointArgs, as_json: bool) -> anyhow::Result<ExitCode> {
         Verb::List { directory, listing } => list(&args.meta.in_mount(directory)?, listing.format(as_json)?)?,
         Verb::Verify { path } => return verify(&args.meta.in_mount(path)?, as_json),
         Verb::Discard { directory, dry_run } => {
-            print_deleted(&checkpoint::discard(&args.meta.in_mount(directory)?, *dry_run)?, *dry_run, as_json)?;
+            let discarded = checkpoint::discard(&args.meta.in_mount(directory)?, *dry_run)?;
+            let (json, text) = show_deleted(&discarded, *dry_run);
+            output::print(as_json, &json, text)?;
         }
         Verb::Prune { directory, keep, dry_run } => {
-            print_deleted(
-                &checkpoint::prune(&args.meta.in_mount(directory)?, *keep as usize, *dry_run)?,
-                *dry_run,
-                as_json,
-            )?;
+            prune(&args.meta.in_mount(directory)?, *keep as usize, *dry_run, as_json)?;
         }
     }
     Ok(ExitCode::SUCCESS)
@@ -108,12 +106,27 @@ fn name(path: &Path) -> String {
     escape::name(path.file_name().unwrap_or_default())
 }
 
-fn print_deleted(deleted: &[PathBuf], dry_run: bool, as_json: bool) -> anyhow::Result<()> {
-    let names: Vec<_> = deleted.iter().map(|path| path.to_string_lossy()).collect();
+fn prune(directory: &Path, keep: usize, dry_run: bool, as_json: bool) -> anyhow::Result<()> {
+    let report = checkpoint::prune(directory, keep, dry_run)?;
+    let (mut json, mut text) = show_deleted(&report.deleted, dry_run);
+    let (kept, lines) = show_checkpoints(&report.kept_for_upload, "kept until the store has all of a newer one");
+    json["kept_for_upload"] = kept;
+    if !report.kept_for_upload.is_empty() {
+        text.push(lines);
+    }
+    output::print(as_json, &json, text)
+}
+
+fn show_deleted(deleted: &[PathBuf], dry_run: bool) -> (serde_json::Value, Text) {
     let (key, outcome) = if dry_run { ("would_delete", "would be deleted") } else { ("deleted", "deleted") };
-    let mut text = Text::from(&format!("{} {outcome}", human::count(names.len(), "checkpoint")));
-    text.push(Text::from_iter(deleted.iter().map(|path| format!("  {}", name(path)))));
-    output::print(as_json, &json!({ key: names }), text)
+    let (paths, text) = show_checkpoints(deleted, outcome);
+    (json!({ key: paths }), text)
+}
+
+fn show_checkpoints(paths: &[PathBuf], outcome: &str) -> (serde_json::Value, Text) {
+    let mut text = Text::from(&format!("{} {outcome}", human::count(paths.len(), "checkpoint")));
+    text.push(Text::from_iter(paths.iter().map(|path| format!("  {}", name(path)))));
+    (paths.iter().map(|path| path.to_string_lossy()).collect(), text)
 }
 
 fn list(directory: &Path, format: ListFormat) -> anyhow::Result<()> {

@@ -15,7 +15,7 @@ use super::clock::FileClock;
 use super::coordinated::{INDEX_FILE, is_data, rank_of};
 use super::files::{CheckpointFiles, SNAPSHOTS, if_present, if_visible};
 use super::uploaded::{SearchClaim, spare_last_uploaded};
-use super::{MARKER_FILE, Staged, order};
+use super::{MARKER_FILE, PruneReport, Staged, order};
 
 /// The suffix of a checkpoint that is being deleted.
 const DELETED: &str = "deleted";
@@ -113,15 +113,21 @@ pub fn discard(files: &dyn CheckpointFiles, directory: &Path) -> io::Result<Vec<
     Ok(staged.into_iter().map(|staged| staged.path).collect())
 }
 
-/// See [`super::prune`]. What cannot be deleted does not keep the rest from being deleted.
+/// See [`super::prune`].
 pub fn prune(files: &dyn CheckpointFiles, directory: &Path, keep: usize) -> io::Result<Vec<PathBuf>> {
+    prune_with_report(files, directory, keep).map(|report| report.deleted)
+}
+
+/// What cannot be deleted does not keep the rest from being deleted.
+pub(super) fn prune_with_report(files: &dyn CheckpointFiles, directory: &Path, keep: usize) -> io::Result<PruneReport> {
     let (published, staged) = list(files, directory)?;
     let (run, mut old) = all_but_latest(files, directory, published, keep)?;
+    let mut kept_for_upload = Vec::new();
     if keep > 0 && !old.is_empty() && files.awaits_upload(directory)? {
-        match SearchClaim::take(files, directory)? {
+        kept_for_upload = match SearchClaim::take(files, directory)? {
             Some(_claim) => spare_last_uploaded(files, &run, &mut old)?,
-            None => old.clear(),
-        }
+            None => old.drain(..).map(|checkpoint| checkpoint.path).collect(),
+        };
     }
     let latest_old_start = old.iter().find_map(|checkpoint| checkpoint.start(files));
     let mut result = Ok(());
@@ -151,7 +157,7 @@ pub fn prune(files: &dyn CheckpointFiles, directory: &Path, keep: usize) -> io::
             result = result.and(if_present(remove_marked(files, &path)).map(drop));
         }
     }
-    result.map(|()| deleted)
+    result.map(|()| PruneReport { deleted, kept_for_upload })
 }
 
 /// Whether more checkpoints than are kept have been begun after an attempt, and published.
@@ -187,14 +193,16 @@ fn has_lost_its_name(files: &dyn CheckpointFiles, staged: &Staged) -> io::Result
 }
 
 /// See [`super::prunable`].
-pub(super) fn prunable(files: &dyn CheckpointFiles, directory: &Path, keep: usize) -> io::Result<Vec<PathBuf>> {
+pub(super) fn prunable(files: &dyn CheckpointFiles, directory: &Path, keep: usize) -> io::Result<PruneReport> {
     let (published, staged) = list(files, directory)?;
     let (run, mut old) = all_but_latest(files, directory, published, keep)?;
+    let mut kept_for_upload = Vec::new();
     if keep > 0 && !old.is_empty() && files.awaits_upload(directory)? {
-        spare_last_uploaded(files, &run, &mut old)?;
+        kept_for_upload = spare_last_uploaded(files, &run, &mut old)?;
     }
     let latest_old_start = old.iter().find_map(|checkpoint| checkpoint.start(files));
-    Ok(without_new_saves(old, &staged, latest_old_start).into_iter().map(|checkpoint| checkpoint.path).collect())
+    let deleted = without_new_saves(old, &staged, latest_old_start).into_iter().map(|checkpoint| checkpoint.path);
+    Ok(PruneReport { deleted: deleted.collect(), kept_for_upload })
 }
 
 /// Returns the paths of all checkpoints that count, and the old ones. Lists have the latest first.

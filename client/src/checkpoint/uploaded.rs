@@ -43,20 +43,21 @@ impl Drop for SearchClaim<'_> {
 }
 
 /// Takes the latest uploaded checkpoint out of `old`, and all newer ones: one of those is the next.
-/// Both lists have the latest first.
+/// Returns those. All lists have the latest first.
 pub(super) fn spare_last_uploaded(
     files: &dyn CheckpointFiles,
     run: &[PathBuf],
     old: &mut Vec<ListedCheckpoint>,
-) -> io::Result<()> {
+) -> io::Result<Vec<PathBuf>> {
+    let mut spared = Vec::new();
     for path in run {
-        old.retain(|checkpoint| checkpoint.path != *path);
+        spared.extend(old.extract_if(.., |checkpoint| checkpoint.path == *path).map(|checkpoint| checkpoint.path));
         if old.is_empty() || if_visible(is_uploaded(files, path))? == Some(true) {
-            return Ok(());
+            return Ok(spared);
         }
     }
-    old.clear();
-    Ok(())
+    spared.extend(old.drain(..).map(|checkpoint| checkpoint.path));
+    Ok(spared)
 }
 
 fn is_uploaded(files: &dyn CheckpointFiles, checkpoint: &Path) -> io::Result<bool> {

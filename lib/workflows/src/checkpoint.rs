@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::SystemTime;
 
-use pando_client::checkpoint::{self, Checkpoint, MARKER_FILE, Progress, Staged};
+use pando_client::checkpoint::{self, Checkpoint, MARKER_FILE, Progress, PruneReport, Staged};
 
 use crate::error::{PathContext, Result};
 use crate::file_walk::{FileCounts, FileWalk, OnWalkEvent, VisitPath, WalkEvent, WalkWorker, measure, search_tree};
@@ -67,11 +67,10 @@ pub fn discard(directory: &Path, dry_run: bool) -> Result<Vec<PathBuf>> {
     checkpoint::discard(directory).context("discard the checkpoints of", directory)
 }
 
-/// Deletes all but the newest `keep` checkpoints of a directory, and returns the deleted paths.
-pub fn prune(directory: &Path, keep: usize, dry_run: bool) -> Result<Vec<PathBuf>> {
+/// Deletes all but the newest `keep` checkpoints of a directory.
+pub fn prune(directory: &Path, keep: usize, dry_run: bool) -> Result<PruneReport> {
     refuse_empty_mount_point(directory)?;
-    let prune = if dry_run { checkpoint::prunable } else { checkpoint::prune };
-    prune(directory, keep).context("prune", directory)
+    checkpoint::prune_with_report(directory, keep, dry_run).context("prune", directory)
 }
 
 /// A copy of a run may be on any file system. But an empty directory outside a mount may be the

@@ -4,7 +4,7 @@
 //! the store. A *spilled* segment is only here to free memory, and is committed after its upload.
 //!
 //! Layout: `DIR/CLUSTER` and `DIR/spilled-CLUSTER` are local object stores. Beside them are
-//! `DIR/lock` and `DIR/id`.
+//! `DIR/lock`, `DIR/id` and `DIR/count-CLUSTER`.
 //!
 //! Not here: which blocks are staged or spilled (`write/upload.rs`), and second copies in a cache
 //! group (`staging/copies.rs`).
@@ -16,6 +16,7 @@
 //! - The size limit holds. If the disk is full or fails, segments go directly to the store.
 
 mod copies;
+mod count;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::fs::{self, File};
@@ -35,6 +36,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 
 use self::copies::{CopyState, SecondCopy};
+use self::count::SegmentCount;
 use crate::file::metadata::Metadata;
 use crate::file::metrics::{Traffic, count};
 use crate::file::open_files::{NEAR_UPLOADS, transfer_window};
@@ -70,6 +72,9 @@ pub(crate) struct StagingDisk {
     spilled: Store,
     /// The segments that an earlier process has staged, with their sizes.
     pub(super) left: Vec<(SegmentId, u64)>,
+    /// How many more that process has counted.
+    missing: u64,
+    count: Arc<SegmentCount>,
     /// The folder of this cluster's staged segments.
     folder: PathBuf,
     /// `HOST:FOLDER#ID`: identifies this disk to the servers and in messages.
@@ -113,6 +118,12 @@ struct DiskIndex {
     lost: BTreeMap<SegmentId, Vec<InodeId>>,
     /// The sessions of which the store may never get all segments.
     sessions_with_losses: HashSet<SessionId>,
+    /// The segments that are gone. They are counted until the servers know of their sessions.
+    missing: u64,
+    /// The staged segments that are complete.
+    completed: u64,
+    /// The registrations of earlier processes have been fetched.
+    is_synced: bool,
     bytes: u64,
     /// The part of `bytes` that other members have written.
     copied_bytes: u64,
@@ -142,7 +153,7 @@ impl StagingDisk {
         };
         let open = async {
             let staged = store(cluster).await?;
-            let left = staged.list().map_ok(|(id, bytes, _)| (id, bytes)).try_collect().await?;
+            let left: Vec<_> = staged.list().map_ok(|(id, bytes, _)| (id, bytes)).try_collect().await?;
             staged.sweep_unfinished(Duration::ZERO).await?;
             Ok((staged, store(&spilled).await?, left))
         };
@@ -152,11 +163,22 @@ impl StagingDisk {
         let mut location = format!("{}:{folder}", host.trim());
         location.truncate(location.floor_char_boundary(STAGED_PLACE_BYTES_MAX - id.len() - 1));
         location = format!("{location}#{id}");
+        let (count, counted) = SegmentCount::open(&config.folder.join(format!("count-{cluster}")));
+        let missing = counted.saturating_sub(left.len() as u64);
+        if missing > 0 {
+            tracing::error!(
+                folder,
+                missing,
+                "segments are gone from the staging folder; their bytes are lost unless they have a second copy"
+            );
+        }
         let folder_of_cluster = config.folder.join(cluster);
         Ok(StagingDisk {
             staged,
             spilled,
             left,
+            missing,
+            count,
             folder: folder_of_cluster,
             location,
             bytes_max: config.bytes_max,
@@ -209,7 +231,7 @@ impl StagingArea {
     ) -> Arc<StagingArea> {
         let segment = SEGMENT_BYTES_MAX as u64;
         let copies = (budget.limit_for(Purpose::Buffer) / COPY_SHARE / segment).clamp(1, RESERVED_COPIES_MAX);
-        let mut index = DiskIndex::default();
+        let mut index = DiskIndex { missing: disk.missing, ..DiskIndex::default() };
         disk.left.iter().for_each(|(id, bytes)| {
             index.insert(*id, DiskSegment { bytes: *bytes, is_staged: true, is_complete: true, copy: SecondCopy::None })
         });
@@ -251,7 +273,7 @@ impl StagingArea {
         }
         let is_staged = written && registered.is_ok() && is_copied;
         if is_staged {
-            self.lock().complete(id, files);
+            self.complete(id, files).await;
             self.added.notify_one();
         } else {
             self.delete(id).await;
@@ -285,6 +307,16 @@ impl StagingArea {
             self.delete(id).await;
         }
         written.is_ok()
+    }
+
+    async fn complete(&self, id: SegmentId, files: Vec<InodeId>) {
+        self.lock().complete(id, files);
+        self.save_count().await;
+    }
+
+    fn save_count(&self) -> impl Future<Output = ()> {
+        let index = self.lock();
+        self.disk.count.save(index.completed + index.missing)
     }
 
     /// The memory that is reserved for copies.
@@ -356,6 +388,7 @@ impl StagingArea {
     pub(crate) async fn delete(&self, id: SegmentId) {
         let Some(segment) = self.lock().remove(id) else { return };
         self.release_copy(id, segment.copy);
+        self.save_count().await;
         if let Err(error) = self.disk.store(segment.is_staged).delete(id).await {
             tracing::debug!(%error, "a segment is left on the staging disk until the next start");
         }
@@ -405,6 +438,10 @@ impl StagingArea {
                 registered.remove(&session);
             }
         }
+        if registered.is_empty() && self.lock().is_synced {
+            self.lock().missing = 0;
+            self.save_count().await;
+        }
     }
 
     /// Fetches this disk's registrations, including those of an earlier process. Registers a
@@ -416,12 +453,13 @@ impl StagingArea {
             let here = all.into_iter().filter(|(_, at)| *at == self.disk.location);
             let here: HashSet<SessionId> = here.map(|(session, _)| session).collect();
             for session in here.difference(&registered) {
-                // An earlier process has not finished this session, and its segments are gone.
-                if self.disk.left.iter().all(|(id, _)| id.session != *session) {
+                // An earlier process has not finished this session, and segments are gone.
+                if self.disk.missing > 0 || self.disk.left.iter().all(|(id, _)| id.session != *session) {
                     self.lock().sessions_with_losses.insert(*session);
                 }
             }
             *registered = here;
+            self.lock().is_synced = true;
         }
         let sessions: BTreeSet<_> = self.lock().staged().map(|(id, _)| id.session).collect();
         for session in sessions {
@@ -473,7 +511,8 @@ impl StagingArea {
                 tracing::error!(%error, "staged bytes are lost; the file ranges that need them cannot be read");
                 let files = self.lock().files.remove(&id).unwrap_or_default();
                 self.note_lost(id, files);
-                self.lock().remove(id);
+                let mut index = self.lock();
+                index.missing += u64::from(index.remove(id).is_some());
                 true
             }
             Err(error) => {
@@ -492,11 +531,13 @@ impl DiskIndex {
     fn insert(&mut self, id: SegmentId, segment: DiskSegment) {
         self.bytes += segment.bytes;
         self.copied_bytes += segment.copied_bytes();
+        self.completed += u64::from(segment.is_complete);
         self.segments.insert(id, segment);
     }
 
     fn complete(&mut self, id: SegmentId, files: Vec<InodeId>) {
         if let Some(segment) = self.segments.get_mut(&id) {
+            self.completed += u64::from(!segment.is_complete);
             segment.is_complete = true;
             self.files.insert(id, files);
         }
@@ -507,6 +548,7 @@ impl DiskIndex {
         let segment = self.segments.remove(&id)?;
         self.bytes -= segment.bytes;
         self.copied_bytes -= segment.copied_bytes();
+        self.completed -= u64::from(segment.is_complete);
         Some(segment)
     }
 

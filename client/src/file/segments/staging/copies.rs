@@ -189,7 +189,7 @@ impl StagingArea {
         {
             return false;
         }
-        self.lock().complete(id, Vec::new());
+        self.complete(id, Vec::new()).await;
         // The last uploads have begun without it.
         if self.second_copies.is_ending.load(SeqCst) {
             self.delete(id).await;
