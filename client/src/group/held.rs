@@ -28,6 +28,9 @@ use super::blocks::{self, PieceBlocks, mask};
 use super::flights::NoBlocks;
 use crate::cache::local::is_shortage;
 
+/// Fewer blocks are read into a buffer: that takes one turn of a thread, and sendfile(2) takes two.
+const SENDFILE_BLOCKS_MIN: usize = 5;
+
 pub(crate) struct HeldPieces {
     disk: Option<PieceDisk>,
     index: Mutex<PieceIndex>,
@@ -190,13 +193,16 @@ impl HeldPieces {
         checked.map_err(|error| self.note_failure(piece, &error))
     }
 
-    /// `None` unless the whole range is held.
+    /// `None` unless the whole range is held, and is best sent without a copy.
     pub(super) async fn open(&self, range: PieceRange) -> Option<(UncheckedBlocks<'_>, BlockChecks)> {
         let piece = self.find(range).filter(|piece| mask(range.blocks()) & !piece.covered() == 0)?;
         let Some((disk, path)) = self.file_of(&piece) else {
             let (pipe, checks) = PagePipe::open(piece, range.blocks()).ok()?;
             return Some((UncheckedBlocks::Pages(pipe), checks));
         };
+        if range.blocks().len() < SENDFILE_BLOCKS_MIN {
+            return None;
+        }
         let opening = piece.clone();
         let opened = disk.reads.run(move || disk::open(&path, &opening, range.blocks())).await;
         let (file, checks) = opened.inspect_err(|error| _ = self.note_failure(&piece, error)).ok()?;
