@@ -36,6 +36,11 @@ pub fn metrics(path: &Path) -> anyhow::Result<MetricSample> {
     Ok(lines.filter_map(|(name, value)| Some((name.to_owned(), value.parse().ok()?))).collect())
 }
 
+/// A value of a sample, or 0 if the mount lacks that series.
+pub fn figure(sample: &MetricSample, name: &str) -> f64 {
+    sample.get(name).and_then(Number::as_f64).unwrap_or(0.0)
+}
+
 /// Why calls on the mount that contains `path` wait, if a shard is down.
 pub fn outage(path: &Path) -> Option<String> {
     String::from_utf8(read_name(path, OUTAGE).ok()?).ok().filter(|cause| !cause.is_empty())

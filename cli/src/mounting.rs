@@ -16,6 +16,7 @@ mod reservation;
 pub mod retry;
 pub mod serve;
 mod socket;
+mod staging;
 pub mod target;
 pub mod unmount;
 pub mod worker;

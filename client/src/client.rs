@@ -133,7 +133,7 @@ impl Client {
                 buffers.local = open_cache(local, &info, cache_need)?;
             }
             if let Some(staging) = &config.staging {
-                buffers.staging = Some(StagingDisk::open(staging, &info.cluster).await?);
+                buffers.staging = Some(StagingDisk::open(staging, &info.cluster, meta.mount_state()).await?);
             }
             let store = Store::connect(&info, Environment::of_process()).await;
             let store = store.map_err(|e| FsError::unavailable(e.to_string()))?;
@@ -282,6 +282,7 @@ impl Client {
     /// Adds this client's metrics to a page, without the series of the object store.
     pub fn add_metrics(&self, page: &mut pando_metrics::Page, inodes: usize) {
         self.shared.files.add_metrics(page, inodes);
+        page.client_certificate(self.meta().pool().tls().and_then(pando_rpc::Tls::valid_until));
     }
 
     /// Commits everything and ends the session. Returns the first failure. Later changes fail.

@@ -1,5 +1,6 @@
 """One server on the stand-in for S3, and the members of a group on loopback."""
 
+import json
 import os
 import random
 import time
@@ -17,7 +18,7 @@ GROUP = ("--cache-group", "job")
 
 def metric(mount, name):
     lines = os.getxattr(mount.point, "pando.metrics").decode().splitlines()
-    return next(int(line.split()[1]) for line in lines if line.startswith(f"pando_{name} "))
+    return next(json.loads(line.split()[1]) for line in lines if line.startswith(f"pando_{name} "))
 
 
 def wait_for_members(mounts, count=None):

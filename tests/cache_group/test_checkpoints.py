@@ -2,6 +2,7 @@
 
 import os
 import shutil
+import time
 from dataclasses import replace
 from pathlib import Path
 
@@ -164,3 +165,79 @@ def test_next_mount_notices_a_segment_that_has_left_the_folder(rig, is_damaged):
     writer.stop()
     writer.start()
     assert "segments are gone" not in writer.output()
+
+
+def delete_segments(rig, name):
+    for segment in rig.folder.glob(f"{name}.staging/*/??/*"):
+        segment.unlink()
+
+
+def staged_folders(rig):
+    return harness.ask("status", rig.address)["staged"]
+
+
+@pytest.mark.parametrize("whole_folder", [False, True])
+def test_next_worker_publishes_no_file_whose_staged_bytes_are_gone(rig, whole_folder):
+    writer = rig.stager("writer")
+    good = write(writer.point / "latest", 2 * MIB)
+    harness.run("flush", writer.point)
+    rig.store.reset(NO_UPLOADS)
+    write(writer.point / "new", 2 * MIB)
+    writer.pause()
+    if whole_folder:
+        shutil.rmtree(rig.folder / "writer.staging")
+    delete_segments(rig, "writer")
+    rig.store.reset(NEAR)
+    writer.crash()
+    harness.wait_until("the loss", lambda: os.getxattr(writer.point, "pando.lost") == b"1")
+    with pytest.raises(OSError, match="Input/output"):
+        os.rename(writer.point / "new", writer.point / "latest")
+    assert read(writer.point / "latest") == good
+    harness.wait_until("the record's end", lambda: not staged_folders(rig))
+    write(writer.point / "later", 2 * MIB)
+    assert "uploading directly" not in writer.output()
+    rig.program.refusal("has lost bytes before their upload", "umount", writer.point)
+    writer.wait()
+
+
+def test_writer_that_returns_without_its_segments_leaves_them_to_its_partner(rig):
+    writer, _ = pair(rig)
+    # The partner's uploads must end when the store is back.
+    rig.store.reset(replace(NEAR, put_seconds=12))
+    checksum = save(writer, "1")
+    writer.kill()
+    delete_segments(rig, "writer")
+    writer.start()
+    # It looks at its records every 2 s.
+    time.sleep(5)
+    assert b"lost" not in os.getxattr(writer.point / "run/1/rank", "pando.staged")
+    rig.store.reset(NEAR)
+    harness.wait_until("the record's end", lambda: not staged_folders(rig), 90)
+    assert os.getxattr(writer.point, "pando.uploading") == b"0"
+    with rig.mounted() as root:
+        assert read(root / "run/1/rank") == checksum
+
+
+def test_partner_uploads_for_a_restarted_worker_whose_folder_is_then_deleted(rig):
+    writer, _ = pair(rig)
+    rig.store.reset(NO_UPLOADS)
+    checksum = save(writer, "1")
+    writer.crash()
+    rig.store.reset(NEAR)
+    shutil.rmtree(rig.folder / "writer.staging")
+    harness.run("flush", "--this-mount", writer.point)
+    with rig.mounted() as root:
+        assert read(root / "run/1/rank") == checksum
+
+
+def test_flush_of_a_mount_waits_for_its_own_earlier_bytes_only(rig):
+    writer = rig.stager("writer")
+    other = rig.stager("other")
+    rig.store.reset(NO_UPLOADS)
+    write(writer.point / "file", 2 * MIB)
+    harness.run("flush", "--this-mount", other.point, "--timeout", "1s")
+    rig.program.refusal("still only", "flush", "--this-mount", writer.point, "--timeout", "1s")
+    rig.store.reset(NEAR)
+    writer.crash()
+    harness.run("flush", "--this-mount", writer.point)
+    assert os.getxattr(other.point / "file", "pando.uploading") == b"0"

@@ -3,11 +3,9 @@
 //! Invariant: the serving process is stopped only if it has no mount left in its own mount
 //! namespace or in this one, and no visible process uses a copy in another namespace.
 
-use std::ffi::OsStr;
-use std::fs::{self, DirEntry, File};
+use std::fs::File;
 use std::io::{self, ErrorKind};
-use std::os::unix::ffi::OsStrExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -15,15 +13,14 @@ use std::time::{Duration, Instant};
 use anyhow::bail;
 use nix::errno::Errno;
 use nix::sys::statvfs::statvfs;
-use pando_client::pando_attributes::PandoAttribute;
 use pando_client_fuse::mount_point::{self, Unmounted};
 use pando_client_fuse::mount_table::{self, Mount};
-use pando_workflows::attributes;
 
 use crate::limits::SESSION_END_TIME_MAX;
+use crate::mounting::staging::StagingState;
 use crate::mounting::{copies, keeper, processes, reservation};
 use crate::output::progress::ProgressLine;
-use crate::output::{self, escape, size};
+use crate::output::{self, escape};
 use crate::process::Process;
 
 /// Interval between checks while waiting.
@@ -46,7 +43,7 @@ pub fn unmount(mountpoint: &Path, force: bool, time_max: Duration) -> anyhow::Re
     let server = processes::server(&mount);
     let keeper = keeper::control::process(&mount);
     let staging = match answer {
-        StoreOutcome::Stored => staging(&point),
+        StoreOutcome::Stored => StagingState::read(&point),
         StoreOutcome::Dead | StoreOutcome::CutOff(_) => None,
         StoreOutcome::NotStored(error) => bail!(
             "{} stays mounted, because closed files cannot be stored ({error}; see its log); \
@@ -79,15 +76,9 @@ pub fn unmount(mountpoint: &Path, force: bool, time_max: Duration) -> anyhow::Re
     if let StoreOutcome::CutOff(cause) = answer {
         output::report(&format!("{cause}; check the mount's log for data that was not stored"));
     }
-    match staging.map(|directory| (staged_bytes(&directory), directory)) {
-        Some((left @ 1.., directory)) => bail!(
-            "{} is unmounted, but {} are only in {}, because the upload to the object store failed; \
-             mount again with this staging directory to store them",
-            point.display(),
-            size::show(left),
-            directory.display()
-        ),
-        _ => Ok(()),
+    match staging.and_then(|staging| staging.fault_after_unmount()) {
+        Some(fault) => bail!("{} is unmounted, but {fault}", point.display()),
+        None => Ok(()),
     }
 }
 
@@ -164,26 +155,6 @@ fn receive(answers: &mpsc::Receiver<StoreOutcome>, time_max: Duration, activity:
 
 fn show(progress: &mut ProgressLine, activity: &str, time_max: Duration) {
     progress.tick(|seconds| format!("{activity}: {seconds:.0} s of at most {} s", time_max.as_secs()));
-}
-
-/// The staging directory of a mount, if it has one.
-fn staging(point: &Path) -> Option<PathBuf> {
-    let directory = attributes::read(point, PandoAttribute::Staging.name()).ok()?;
-    Some(PathBuf::from(OsStr::from_bytes(&directory)))
-}
-
-/// Segments lie in folders with names of two digits. A local cache may have files beside those.
-fn staged_bytes(directory: &Path) -> u64 {
-    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
-    entries.filter(|entry| entry.file_name().len() == 2).map(|entry| bytes_below(&entry.path())).sum()
-}
-
-fn bytes_below(directory: &Path) -> u64 {
-    let bytes = |entry: DirEntry| match entry.metadata() {
-        Ok(metadata) if metadata.is_dir() => bytes_below(&entry.path()),
-        metadata => metadata.map_or(0, |metadata| metadata.len()),
-    };
-    fs::read_dir(directory).into_iter().flatten().flatten().map(bytes).sum()
 }
 
 /// Stops a mount that still waits for its servers.

@@ -72,6 +72,7 @@ impl Files {
             page.number(name, help, value);
         }
         page.seconds("host_stalled_seconds", STALLED_HELP, Duration::from_millis(host.stalls.some_ms));
+        self.segments.staging.iter().for_each(|staging| staging.add_metrics(page));
         self.segments.group().iter().for_each(|group| group.add_metrics(page));
         CLIENT.add_to(page);
     }

@@ -17,8 +17,9 @@ use super::flights::Obtained;
 
 /// A session stays announced for this long, so that the list does not change with each checkpoint.
 const ANNOUNCED_TIME: Duration = Duration::from_secs(3600);
-/// A writer tries a second partner only if the first has failed.
-const PARTNERS_TRIED_MAX: usize = 2;
+/// A writer tries the next partner only if one has failed. For some seconds the list still has
+/// members that have ended.
+const PARTNERS_TRIED_MAX: usize = 4;
 
 impl CacheGroup {
     /// Tells the others that this member has staged segments of these sessions.
@@ -32,6 +33,11 @@ impl CacheGroup {
             announced.remove(&oldest);
         }
         self.change_offer(|offer| offer.staged = announced.keys().copied().collect());
+    }
+
+    pub(crate) fn withdraw(&self, session: SessionId) {
+        self.staged_sessions.lock().remove(&session);
+        self.announce([]);
     }
 
     /// Whether it is certain that no other member announces a session.

@@ -65,6 +65,8 @@ pub enum StateKind {
     OpenRequest = 19,
     LatestRequest = 20,
     BackingFile = 21,
+    StagingFolder = 22,
+    StagedSegment = 23,
 }
 
 /// The content of the records of one kind.

@@ -3,11 +3,9 @@
 //! A *staged* segment is committed before its upload, so that `close` and `fsync` need not wait for
 //! the store. A *spilled* segment is only here to free memory, and is committed after its upload.
 //!
-//! Layout: `DIR/CLUSTER` and `DIR/spilled-CLUSTER` are local object stores. Beside them are
-//! `DIR/lock`, `DIR/id` and `DIR/count-CLUSTER`.
-//!
-//! Not here: which blocks are staged or spilled (`write/upload.rs`), and second copies in a cache
-//! group (`staging/copies.rs`).
+//! Not here: which blocks are staged or spilled (`write/upload.rs`), opening the folder
+//! (`staging/folder.rs`), the servers' records (`staging/registration.rs`), and second copies in a
+//! cache group (`staging/copies.rs`).
 //!
 //! Invariants:
 //! - A session is registered with the servers from before its first staged segment is committed
@@ -17,26 +15,29 @@
 
 mod copies;
 mod count;
+mod folder;
+mod registration;
+mod saved;
 
-use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
-use std::fs::{self, File};
-use std::hash::{BuildHasher, RandomState};
-use std::io::{self, Write};
+use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::FutureExt;
-use futures::stream::{FuturesUnordered, StreamExt, TryStreamExt};
-use pando_segments::{SegmentError, Store, StoreConfig};
-use pando_types::limits::{SEGMENT_BYTES_MAX, STAGED_PLACE_BYTES_MAX, STORE_REQUESTS_MAX};
-use pando_types::{Errno, Format, FsError, InodeId, SegmentId, SessionId, ShardId};
+use futures::stream::{FuturesUnordered, StreamExt};
+use pando_metrics::Page;
+use pando_segments::{SegmentError, Store};
+use pando_types::limits::{SEGMENT_BYTES_MAX, STORE_REQUESTS_MAX};
+use pando_types::{FsError, InodeId, SegmentId, SessionId, ShardId};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 
 use self::copies::{CopyState, SecondCopy};
-use self::count::SegmentCount;
+pub(crate) use self::folder::StagingDisk;
+use self::registration::keep_registered;
+use self::saved::SegmentFiles;
 use crate::file::metadata::Metadata;
 use crate::file::metrics::{Traffic, count};
 use crate::file::open_files::{NEAR_UPLOADS, transfer_window};
@@ -64,24 +65,6 @@ pub struct Staging {
     pub folder: PathBuf,
     /// The limit for the size of all segments in the folder.
     pub bytes_max: u64,
-}
-
-/// An opened and locked staging folder.
-pub(crate) struct StagingDisk {
-    staged: Store,
-    spilled: Store,
-    /// The segments that an earlier process has staged, with their sizes.
-    pub(super) left: Vec<(SegmentId, u64)>,
-    /// How many more that process has counted.
-    missing: u64,
-    count: Arc<SegmentCount>,
-    /// The folder of this cluster's staged segments.
-    folder: PathBuf,
-    /// `HOST:FOLDER#ID`: identifies this disk to the servers and in messages.
-    location: String,
-    bytes_max: u64,
-    /// Holds the lock on the folder.
-    _lock: File,
 }
 
 /// A staging disk in use, with its background uploads.
@@ -112,14 +95,18 @@ struct CopyMemory<'a> {
 #[derive(Default)]
 struct DiskIndex {
     segments: BTreeMap<SegmentId, DiskSegment>,
-    /// The files that have bytes in each segment that this process has staged.
-    files: BTreeMap<SegmentId, Vec<InodeId>>,
+    /// The files that have bytes in each segment that this mount has staged.
+    files: BTreeMap<SegmentId, SegmentFiles>,
     /// The same for the segments that could not be read back, until their files have been told.
     lost: BTreeMap<SegmentId, Vec<InodeId>>,
     /// The sessions of which the store may never get all segments.
     sessions_with_losses: HashSet<SessionId>,
+    /// The sessions of earlier processes, if segments have left the folder since.
+    sessions_in_doubt: HashSet<SessionId>,
     /// The segments that are gone. They are counted until the servers know of their sessions.
     missing: u64,
+    /// All that this process has missed.
+    missing_total: u64,
     /// The staged segments that are complete.
     completed: u64,
     /// The registrations of earlier processes have been fetched.
@@ -132,98 +119,17 @@ struct DiskIndex {
 #[derive(Clone, Copy)]
 struct DiskSegment {
     bytes: u64,
+    since: Instant,
     is_staged: bool,
     /// The segment is completely written to the disk.
     is_complete: bool,
     copy: SecondCopy,
 }
 
-impl StagingDisk {
-    /// Opens the folder for a cluster. Deletes old spilled segments, which no file refers to.
-    pub(crate) async fn open(config: &Staging, cluster: &str) -> Result<StagingDisk, FsError> {
-        let folder = config.folder.display().to_string();
-        let unusable = |error: &dyn std::fmt::Display| {
-            FsError::unavailable(format!("the staging folder {folder} cannot be used: {error}"))
-        };
-        let spilled = format!("spilled-{cluster}");
-        let lock = lock(config, &spilled).map_err(|error| unusable(&error))?;
-        let store = async |cluster: &str| {
-            let url = format!("file://{folder}");
-            Store::open(&StoreConfig { url, s3_endpoint: None, cluster: cluster.into() }).await
-        };
-        let open = async {
-            let staged = store(cluster).await?;
-            let left: Vec<_> = staged.list().map_ok(|(id, bytes, _)| (id, bytes)).try_collect().await?;
-            staged.sweep_unfinished(Duration::ZERO).await?;
-            Ok((staged, store(&spilled).await?, left))
-        };
-        let (staged, spilled, left) = open.await.map_err(|error: SegmentError| unusable(&error))?;
-        let host = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-        let id = id(&config.folder.join("id")).map_err(|error| unusable(&error))?;
-        let mut location = format!("{}:{folder}", host.trim());
-        location.truncate(location.floor_char_boundary(STAGED_PLACE_BYTES_MAX - id.len() - 1));
-        location = format!("{location}#{id}");
-        let (count, counted) = SegmentCount::open(&config.folder.join(format!("count-{cluster}")));
-        let missing = counted.saturating_sub(left.len() as u64);
-        if missing > 0 {
-            tracing::error!(
-                folder,
-                missing,
-                "segments are gone from the staging folder; their bytes are lost unless they have a second copy"
-            );
-        }
-        let folder_of_cluster = config.folder.join(cluster);
-        Ok(StagingDisk {
-            staged,
-            spilled,
-            left,
-            missing,
-            count,
-            folder: folder_of_cluster,
-            location,
-            bytes_max: config.bytes_max,
-            _lock: lock,
-        })
-    }
-
-    fn store(&self, is_staged: bool) -> &Store {
-        if is_staged { &self.staged } else { &self.spilled }
-    }
-}
-
-/// Reads or creates the folder's random id. It distinguishes folders that have the same path and
-/// host name.
-fn id(path: &Path) -> io::Result<String> {
-    match fs::read_to_string(path) {
-        Ok(id) if !id.is_empty() => return Ok(id),
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
-    let id = format!("{:08x}", RandomState::new().hash_one(path) as u32);
-    let new = path.with_extension("new");
-    File::create(&new)?.write_all(id.as_bytes())?;
-    File::open(&new)?.sync_all()?;
-    fs::rename(new, path)?;
-    Ok(id)
-}
-
-fn lock(config: &Staging, spilled: &str) -> io::Result<File> {
-    fs::create_dir_all(&config.folder)?;
-    let lock = crate::folder_lock::acquire(&config.folder)?;
-    // Staged bytes exist nowhere else, so an unknown folder is left as it is.
-    if let Some(why) = crate::folder_version::unknown(&config.folder, Format::StagingFolder)? {
-        return Err(io::Error::other(format!("{why}; mount it once with the Pando that wrote it, or name another")));
-    }
-    match fs::remove_dir_all(config.folder.join(spilled)) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(lock),
-    }
-}
-
 impl StagingArea {
     /// Needs a tokio runtime for the background tasks. They end when the result is dropped.
     pub(crate) fn start(
-        disk: StagingDisk,
+        mut disk: StagingDisk,
         store: Store,
         traffic: Arc<Traffic>,
         metadata: Arc<dyn Metadata>,
@@ -231,10 +137,13 @@ impl StagingArea {
     ) -> Arc<StagingArea> {
         let segment = SEGMENT_BYTES_MAX as u64;
         let copies = (budget.limit_for(Purpose::Buffer) / COPY_SHARE / segment).clamp(1, RESERVED_COPIES_MAX);
-        let mut index = DiskIndex { missing: disk.missing, ..DiskIndex::default() };
-        disk.left.iter().for_each(|(id, bytes)| {
-            index.insert(*id, DiskSegment { bytes: *bytes, is_staged: true, is_complete: true, copy: SecondCopy::None })
-        });
+        let missing = disk.missing.unwrap_or(0);
+        let files = std::mem::take(&mut disk.inherited);
+        let mut index = DiskIndex { files, missing, missing_total: missing, ..DiskIndex::default() };
+        for (id, bytes, age) in disk.left.iter().copied() {
+            let since = Instant::now().checked_sub(age).unwrap_or_else(Instant::now);
+            index.insert(id, DiskSegment { bytes, since, is_staged: true, is_complete: true, copy: SecondCopy::None });
+        }
         let area = Arc::new(StagingArea {
             window: transfer_window(&store, budget.limit() / 2, NEAR_UPLOADS),
             budget: budget.clone(),
@@ -259,6 +168,8 @@ impl StagingArea {
         if self.metadata.staging_outage().now_or_never().is_some() || !self.prepare_group(id.session) {
             return false;
         }
+        // The last worker has named all segments of a session that goes on.
+        self.lock().sessions_in_doubt.remove(&id.session);
         let registration = async {
             tokio::select! {
                 registered = self.register(id.session) => registered,
@@ -299,7 +210,7 @@ impl StagingArea {
             {
                 return false;
             }
-            index.insert(id, DiskSegment { bytes, is_staged, is_complete: false, copy });
+            index.insert(id, DiskSegment { bytes, since: Instant::now(), is_staged, is_complete: false, copy });
         }
         let written = self.disk.store(is_staged).put(id, object).await;
         if let Err(error) = &written {
@@ -310,7 +221,7 @@ impl StagingArea {
     }
 
     async fn complete(&self, id: SegmentId, files: Vec<InodeId>) {
-        self.lock().complete(id, files);
+        self.lock().complete(id, |bytes| (!files.is_empty()).then(|| self.disk.saved.save_segment(id, bytes, files)));
         self.save_count().await;
     }
 
@@ -327,6 +238,16 @@ impl StagingArea {
     /// The size of all segments on the disk.
     pub(crate) fn bytes(&self) -> u64 {
         self.lock().bytes
+    }
+
+    pub(crate) fn add_metrics(&self, page: &mut Page) {
+        let index = self.lock();
+        let oldest = index.staged().map(|(_, segment)| segment.since).min();
+        let missing = index.missing_total;
+        drop(index);
+        let age = oldest.map_or(Duration::ZERO, |since| since.elapsed());
+        page.seconds("staging_oldest_seconds", "Age of the oldest staged bytes that wait for upload", age);
+        page.number("staging_lost_segments_total", "Staged segments that were found missing or damaged", missing);
     }
 
     /// The folder of staged segments.
@@ -412,66 +333,6 @@ impl StagingArea {
         }
     }
 
-    async fn register(&self, session: SessionId) -> Result<(), FsError> {
-        let mut registered = self.registered.lock().await;
-        if !registered.contains(&session) {
-            self.metadata.stage(session, self.disk.location.clone(), false).await?;
-            registered.insert(session);
-        }
-        Ok(())
-    }
-
-    /// Unregisters the sessions that have no more segments on this disk.
-    async fn unregister_stored(&self) {
-        let mut registered = self.registered.lock().await;
-        for session in registered.clone() {
-            if self.lock().staged().any(|(id, _)| id.session == session) {
-                continue;
-            }
-            let location = self.disk.location.clone();
-            let report = if self.lock().sessions_with_losses.contains(&session) {
-                self.metadata.report_lost(session, location)
-            } else {
-                self.metadata.stage(session, location, true)
-            };
-            if report.await.is_ok() {
-                registered.remove(&session);
-            }
-        }
-        if registered.is_empty() && self.lock().is_synced {
-            self.lock().missing = 0;
-            self.save_count().await;
-        }
-    }
-
-    /// Fetches this disk's registrations, including those of an earlier process. Registers a
-    /// session again if an operator has given up its segments although they are still here.
-    async fn sync_registrations(&self) -> Result<(), FsError> {
-        {
-            let mut registered = self.registered.lock().await;
-            let all = self.metadata.staged().await?;
-            let here = all.into_iter().filter(|(_, at)| *at == self.disk.location);
-            let here: HashSet<SessionId> = here.map(|(session, _)| session).collect();
-            for session in here.difference(&registered) {
-                // An earlier process has not finished this session, and segments are gone.
-                if self.disk.missing > 0 || self.disk.left.iter().all(|(id, _)| id.session != *session) {
-                    self.lock().sessions_with_losses.insert(*session);
-                }
-            }
-            *registered = here;
-            self.lock().is_synced = true;
-        }
-        let sessions: BTreeSet<_> = self.lock().staged().map(|(id, _)| id.session).collect();
-        for session in sessions {
-            match self.register(session).await {
-                // These are copies, and the record names their writer's folder.
-                Err(error) if error.errno == Errno::EPERM => {}
-                registered => registered?,
-            }
-        }
-        Ok(())
-    }
-
     /// Uploads staged segments, including those that are staged meanwhile. Returns false if an
     /// upload must be retried.
     async fn store_all(&self) -> bool {
@@ -509,10 +370,13 @@ impl StagingArea {
             Err(error @ (SegmentError::Corrupt { .. } | SegmentError::Missing { .. })) => {
                 // The file stays on the disk, so that an operator can try to recover data from it.
                 tracing::error!(%error, "staged bytes are lost; the file ranges that need them cannot be read");
-                let files = self.lock().files.remove(&id).unwrap_or_default();
+                let files = self.lock().files.remove(&id).map(|files| files.inodes).unwrap_or_default();
                 self.note_lost(id, files);
                 let mut index = self.lock();
-                index.missing += u64::from(index.remove(id).is_some());
+                if index.remove(id).is_some() {
+                    index.missing += 1;
+                    index.missing_total += 1;
+                }
                 true
             }
             Err(error) => {
@@ -535,11 +399,12 @@ impl DiskIndex {
         self.segments.insert(id, segment);
     }
 
-    fn complete(&mut self, id: SegmentId, files: Vec<InodeId>) {
+    /// `save` gets the segment's size. A copy for another member has no files.
+    fn complete(&mut self, id: SegmentId, save: impl FnOnce(u64) -> Option<SegmentFiles>) {
         if let Some(segment) = self.segments.get_mut(&id) {
             self.completed += u64::from(!segment.is_complete);
             segment.is_complete = true;
-            self.files.insert(id, files);
+            self.files.extend(save(segment.bytes).map(|files| (id, files)));
         }
     }
 
@@ -558,17 +423,6 @@ impl DiskIndex {
             .iter()
             .filter(|(_, segment)| segment.is_staged && !matches!(segment.copy, SecondCopy::KeptFor(_)))
             .map(|(id, segment)| (*id, *segment))
-    }
-}
-
-async fn keep_registered(area: Weak<StagingArea>) {
-    let mut is_known = false;
-    while let Some(staging) = area.upgrade() {
-        if !is_known || staging.lock().staged().next().is_some() {
-            is_known = staging.sync_registrations().await.is_ok();
-        }
-        drop(staging);
-        tokio::time::sleep(QUIET_TIME).await;
     }
 }
 

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use pando_metaclient::mount_state::MountState;
 use pando_segments::{Fault, StoreOperation};
 use pando_types::Errno;
 use tempfile::TempDir;
@@ -47,10 +48,10 @@ impl Setup {
             Some(folder) => {
                 let config = Staging { folder: folder.into(), bytes_max: bytes_max as u64 };
                 // The previous client may still hold the lock.
-                let mut opened = StagingDisk::open(&config, "test").await;
+                let mut opened = StagingDisk::open(&config, "test", &MountState::default()).await;
                 while opened.is_err() {
                     tokio::time::sleep(Duration::from_millis(5)).await;
-                    opened = StagingDisk::open(&config, "test").await;
+                    opened = StagingDisk::open(&config, "test", &MountState::default()).await;
                 }
                 opened.ok()
             }
@@ -226,8 +227,8 @@ async fn full_staging_disk_falls_back_to_direct_upload() {
 async fn second_mount_cannot_open_a_staging_folder() {
     let setup = setup().await;
     let config = Staging { folder: setup.disk.path().into(), bytes_max: 1 };
-    let _first = StagingDisk::open(&config, "test").await.ok().unwrap();
-    let refused = StagingDisk::open(&config, "test").await.err().unwrap();
+    let _first = StagingDisk::open(&config, "test", &MountState::default()).await.ok().unwrap();
+    let refused = StagingDisk::open(&config, "test", &MountState::default()).await.err().unwrap();
     assert!(refused.detail.contains("another mount uses it"), "{}", refused.detail);
 }
 
@@ -258,9 +259,9 @@ async fn segment_of_every_version_is_found_and_a_folder_of_an_unknown_version_is
     let segment = dir.path().join(str::from_utf8(pando_types::Format::StagingFolder.only().golden).unwrap());
     std::fs::create_dir_all(segment.parent().unwrap()).unwrap();
     std::fs::write(&segment, "bytes").unwrap();
-    assert_eq!(StagingDisk::open(&config, "c").await.unwrap().left.len(), 1);
+    assert_eq!(StagingDisk::open(&config, "c", &MountState::default()).await.unwrap().left.len(), 1);
     std::fs::write(dir.path().join("VERSION"), "99\r\n").unwrap();
-    let refusal = StagingDisk::open(&config, "c").await.err().unwrap().detail;
+    let refusal = StagingDisk::open(&config, "c", &MountState::default()).await.err().unwrap().detail;
     assert!(refusal.contains("has format version 99") && segment.exists(), "{refusal}");
 }
 

@@ -60,7 +60,7 @@ impl CopyState {
             was_gone: AtomicBool::new(false),
             started: Instant::now(),
             is_in_memory: statfs(&disk.folder).is_ok_and(|found| found.filesystem_type() == TMPFS_MAGIC),
-            sessions: Mutex::new(disk.left.iter().map(|(id, _)| id.session).collect()),
+            sessions: Mutex::new(disk.left.iter().map(|(id, ..)| id.session).collect()),
         }
     }
 }
@@ -136,7 +136,16 @@ impl StagingArea {
 
     /// Without a second copy, a folder that is gone is waited for: its disk may be mounted again.
     pub(super) fn is_lost_here(&self, copy: SecondCopy) -> bool {
-        copy == SecondCopy::Needed || (copy != SecondCopy::None && self.is_folder_gone())
+        // This process does not know the partners of the segments that an earlier one has left.
+        let has_second = copy != SecondCopy::None || self.second_copies.are_required.load(SeqCst);
+        copy == SecondCopy::Needed || (has_second && self.is_folder_gone())
+    }
+
+    /// If a partner may have the segments that this folder has lost, leaves the session's record
+    /// to it. It removes the record after its uploads, once no other member announces the session.
+    pub(super) fn leave_to_partner(&self, session: SessionId) -> bool {
+        self.group().iter().for_each(|group| group.withdraw(session));
+        self.second_copies.are_required.load(SeqCst)
     }
 
     fn copy_of(&self, id: SegmentId) -> Option<SecondCopy> {
@@ -161,17 +170,22 @@ impl StagingArea {
         if !matches!(error, SegmentError::Corrupt { .. } | SegmentError::Missing { .. }) && !self.is_lost_here(copy) {
             return Err(error);
         }
-        if self.disk.left.iter().any(|(left, _)| *left == id) {
+        let was_left = self.disk.was_left(id);
+        if was_left {
             tokio::time::sleep_until(self.second_copies.started + JOINED_TIME).await;
         }
-        let Some(group) = self.group() else { return Err(error) };
-        tracing::warn!(%error, "the staging disk has lost a segment; a member with a copy is to upload it");
-        self.set_copy(id, SecondCopy::Needed);
-        // The partner's announcement may still be on its way.
-        tokio::time::sleep(JOINED_TIME).await;
-        while group.is_staged_elsewhere(id).await {
-            tokio::time::sleep(WATCH_INTERVAL).await;
+        if let Some(group) = self.group() {
+            tracing::warn!(%id, "the staging disk has lost a segment; a member with a copy is to upload it");
+            self.set_copy(id, SecondCopy::Needed);
+            // The partner's announcement may still be on its way.
+            tokio::time::sleep(JOINED_TIME).await;
+            while group.is_staged_elsewhere(id).await {
+                tokio::time::sleep(WATCH_INTERVAL).await;
+            }
+        } else if !was_left {
+            return Err(error);
         }
+        // A partner has uploaded it, or a worker that died while it took the mount over.
         self.store.stored_length(id).await?;
         self.delete(id).await;
         Ok(())

@@ -24,11 +24,11 @@ pub(super) struct SegmentCount {
 
 impl SegmentCount {
     /// Also returns the number that the last mount has left.
-    pub fn open(path: &Path) -> (Arc<SegmentCount>, u64) {
+    pub fn open(path: &Path) -> (Arc<SegmentCount>, Option<u64>) {
         let file = File::options().read(true).write(true).create(true).truncate(false).open(path).ok();
         let text = file.as_ref().and_then(|file| input::read_text(file, DIGITS + 1).ok());
-        let left = text.and_then(|text| text.trim().parse().ok()).unwrap_or(0);
-        (Arc::new(SegmentCount { file: file.map(Mutex::new), latest: AtomicU64::new(left) }), left)
+        let left = text.and_then(|text| text.trim().parse().ok());
+        (Arc::new(SegmentCount { file: file.map(Mutex::new), latest: AtomicU64::new(left.unwrap_or(0)) }), left)
     }
 
     /// The order of the calls counts, not that in which their results are awaited.
