@@ -43,6 +43,7 @@ def fill(root: Path, prefix: str, program: Path) -> None:
     write(root / "etc/pando/mounts/local.conf", template("local.conf", prefix))
     write(root / "etc/pando/s3.conf", template("s3.conf", prefix))
     write(root / "etc/logrotate.d/pando", template("logrotate", prefix))
+    add_integrations(root, top / "share/pando")
     completions = {
         "bash": "bash-completion/completions/pando",
         "fish": "fish/vendor_completions.d/pando.fish",
@@ -52,6 +53,15 @@ def fill(root: Path, prefix: str, program: Path) -> None:
         write(top / "share" / path, output(program, "completions", shell))
     add_man_pages(top / "share/man/man1", program)
     add_documents(top / "share/doc/pando")
+
+
+def add_integrations(root: Path, folder: Path) -> None:
+    """The files for Prometheus, Grafana and Slurm."""
+    for source in (CHECKOUT / "package/monitoring").iterdir():
+        write(folder / "monitoring" / source.name, source.read_text())
+    for source in (CHECKOUT / "package/slurm").glob("*.sh"):
+        write(folder / "slurm" / source.name, source.read_text(), 0o755)
+    write(root / "etc/pando/slurm.conf", (CHECKOUT / "package/slurm/slurm.conf").read_text())
 
 
 def add_man_pages(folder: Path, program: Path) -> None:

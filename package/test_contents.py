@@ -64,6 +64,15 @@ class Contents(unittest.TestCase):
         self.assertLessEqual(set(re.findall(r"PANDO_\w+", settings)), set(known))
         self.assertIn("/etc/pando/s3.conf", (root / "DEBIAN/conffiles").read_text().split())
 
+    def test_files_for_prometheus_grafana_and_slurm_are_where_the_manual_says(self):
+        for prefix, root in self.roots.items():
+            share = root / prefix / "share/pando"
+            for name in ("alerts.yml", "cluster.json", "mounts.json"):
+                self.assertIn("pando_", (share / "monitoring" / name).read_text())
+            for name in ("health-check", "prolog", "epilog"):
+                self.assertEqual((share / f"slurm/{name}.sh").stat().st_mode & 0o777, 0o755)
+            self.assertIn("MOUNTS", (root / "etc/pando/slurm.conf").read_text())
+
     def test_tarball_has_a_readme_that_is_not_installed(self):
         root = self.roots["usr/local"]
         self.assertIn("install.sh", (root / "README").read_text())

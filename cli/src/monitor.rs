@@ -6,7 +6,7 @@
 
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 use anyhow::{anyhow, ensure};
 use futures::future::{BoxFuture, try_join_all};
@@ -54,6 +54,10 @@ pub fn threshold(text: &str) -> Result<Duration, String> {
 pub trait Monitored: Send + Sync {
     /// Adds its series to a scrape, without waiting for anything.
     fn add_metrics(&self, page: &mut Page);
+    /// Adds the series for which it must ask other processes. That takes at most a second.
+    fn add_asked_metrics<'a>(&'a self, _page: &'a mut Page) -> BoxFuture<'a, ()> {
+        Box::pin(async {})
+    }
     /// Fails with the reason why it cannot serve.
     fn check_ready(&self) -> BoxFuture<'_, Result<(), FsError>>;
 }
@@ -62,6 +66,10 @@ pub trait Monitored: Send + Sync {
 impl Monitored for pando_metaserver::Service {
     fn add_metrics(&self, page: &mut Page) {
         self.add_metrics(page);
+    }
+
+    fn add_asked_metrics<'a>(&'a self, page: &'a mut Page) -> BoxFuture<'a, ()> {
+        self.add_cluster_metrics(page)
     }
 
     fn check_ready(&self) -> BoxFuture<'_, Result<(), FsError>> {
@@ -142,17 +150,19 @@ fn resolve(address: &str, allow_remote: bool) -> anyhow::Result<Vec<SocketAddr>>
 }
 
 impl MonitoredProcess {
-    fn metrics(&self) -> String {
+    async fn metrics(&self) -> String {
         let mut page = Page::default();
         page.version(env!("CARGO_PKG_VERSION"));
-        let started = self.started.duration_since(UNIX_EPOCH).unwrap_or_default();
-        page.seconds("start_time_seconds", "When this process started, since 1970", started);
+        page.time("start_time_seconds", "When this process started, since 1970", Some(self.started));
         if let Some(bytes) = resident_bytes() {
             page.number("resident_memory_bytes", "Memory that this process holds", bytes);
         }
         page.number("slow_operations_total", "Operations above --slow-operation", pando_metrics::slow_operations());
         STORE.add_to(&mut page);
-        self.parts.get().into_iter().flatten().for_each(|part| part.add_metrics(&mut page));
+        for part in self.parts.get().map_or(&[][..], Vec::as_slice) {
+            part.add_metrics(&mut page);
+            part.add_asked_metrics(&mut page).await;
+        }
         page.text()
     }
 

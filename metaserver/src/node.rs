@@ -95,6 +95,11 @@ impl LocalNode {
         self.disk_space.as_ref().is_some_and(DiskSpace::is_low)
     }
 
+    /// The space of the disk with the log and the state.
+    pub(crate) fn disk(&self) -> Option<pando_segments::Disk> {
+        self.disk_space.as_ref()?.measure()
+    }
+
     /// This node's replica of a shard, whether it leads or not.
     pub fn replica(&self, shard: ShardId) -> Option<Arc<Replica>> {
         self.running.find(shard, |leader| leader.replica.clone())

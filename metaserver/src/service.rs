@@ -25,6 +25,7 @@ use crate::node::LocalNode;
 mod any_replica;
 mod cache_group;
 mod cluster;
+mod cluster_series;
 mod detached;
 mod file;
 mod logged;
@@ -42,6 +43,7 @@ pub struct Service {
     fsck_threads: cluster::FsckThreads,
     detached: detached::Permits,
     key_tenants: Arc<KeyTenants>,
+    last_survey: Arc<cluster_series::LastSurvey>,
     /// The number of local replicas whose shard had no leader with a majority at the last check.
     pub(crate) leaderless: Arc<AtomicUsize>,
 }

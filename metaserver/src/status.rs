@@ -13,6 +13,7 @@ use pando_rpc::RpcError;
 use pando_segments::Store;
 use pando_types::backup::BackupFigures;
 use pando_types::limits::REPORT_WAIT_MS;
+use pando_types::problem::{ProblemKind, Problems};
 use pando_types::report::{ClusterReport, FullReport, NodeReport, RootFigures, ShardFigures, silence_notice};
 use pando_types::request::{NodeStatus, ReadNodeReport, Status, Totals};
 use pando_types::shard_map::{Labels, Node, Shard, ShardMap};
@@ -47,7 +48,10 @@ pub(crate) async fn report(node: &LocalNode) -> Result<FullReport, FsError> {
         join3(collect(node), clock_survey::problems(node, WAIT_MAX), store_problem(node.cluster.store.opened().ok()))
             .await;
     let mut report = report?;
-    report.cluster.problems.extend(clocks.into_iter().chain(store));
+    let mut problems = report.coded_problems();
+    problems.add(ProblemKind::ClockWrong, clocks);
+    problems.add(ProblemKind::StoreUnusable, store);
+    report.set_problems(&problems);
     Ok(report)
 }
 
@@ -103,13 +107,16 @@ pub(crate) async fn collect(node: &LocalNode) -> Result<FullReport, FsError> {
     }
     let incompatible = refusals.iter().filter(|(_, reason)| reason.is_incompatible()).map(|(other, _)| *other);
     let mut report = combine(node, map, &reports, incompatible.collect());
+    let mut problems = report.coded_problems();
     for (other, refusal) in refusals {
         // The node is running, so replace the advice to start it with the reason.
         let silence = silence_notice(&report.shard_map, other);
-        if let Some(problem) = report.cluster.problems.iter_mut().find(|problem| problem.starts_with(&silence)) {
-            *problem = format!("node {other} cannot take part: {}", refusal.detail);
+        if let Some(problem) = problems.0.iter_mut().find(|problem| problem.text.starts_with(&silence)) {
+            problem.kind = ProblemKind::NodeRefused;
+            problem.text = format!("node {other} cannot take part: {}", refusal.detail);
         }
     }
+    report.set_problems(&problems);
     Ok(report)
 }
 
@@ -150,16 +157,19 @@ fn combine(
     let status = |node: &Node| NodeStatus { id: node.id, replicas: reports.get(&node.id).map(|r| r.replicas.clone()) };
     let nodes: Vec<NodeStatus> = shard_map.nodes.iter().map(status).collect();
     let outage = outage::no_majority(&shard_map, &nodes, &incompatible);
-    let mut problems = Vec::from_iter(outage.clone());
-    problems.extend(outage::no_leader(&shard_map, &nodes));
-    problems.extend(problems::problems(&shard_map, &nodes));
-    problems.extend(reports.values().flat_map(|report| report.problems.clone()));
-    problems.extend(problems::other_stores(reports));
-    problems.extend(pools::problems(&shard_map));
+    let mut problems = Problems::default();
+    problems.add(ProblemKind::NoMajority, outage.clone());
+    problems.add(ProblemKind::NoLeader, outage::no_leader(&shard_map, &nodes));
+    problems.append(problems::problems(&shard_map, &nodes));
+    for report in reports.values() {
+        problems.append(Problems::from_lists(&report.problems, &report.problem_codes));
+    }
+    problems.add(ProblemKind::StoresDiffer, problems::other_stores(reports));
+    problems.add(ProblemKind::PoolTooSmall, pools::problems(&shard_map));
     if node.cluster.level.present() >= FeatureLevel::ELASTICITY && node.leader(ShardId(0)).is_ok() {
         let mut health = ClusterHealth::clone(&node.health());
         health.silent_since.retain(|silent, _| !reports.contains_key(silent));
-        problems.extend(healing::problems(&shard_map, &health, node.cluster.clock.now()));
+        problems.add(ProblemKind::NodeHealing, healing::problems(&shard_map, &health, node.cluster.clock.now()));
     }
     let cluster = ClusterReport {
         reporter: node.id(),
@@ -171,10 +181,11 @@ fn combine(
         nodes,
         figures,
         outage,
-        problems,
+        problems: problems.texts(),
     };
     FullReport {
         cluster,
+        problem_codes: problems.codes(),
         level: reports.values().map(|report| report.levels.present).max().unwrap_or(node.cluster.level.present()),
         levels: reports.values().map(|report| (report.node, report.levels)).collect(),
         store_moves: reports.values().map(|report| (report.node, report.store_moves)).collect(),

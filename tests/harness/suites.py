@@ -77,6 +77,10 @@ SUITES: dict[str, PythonSuite] = {
     "cache-group": PythonSuite(
         _files("tests/cache_group/test_*.py"), groups=("boto3",), in_memory=True
     ),
+    "alerts": PythonSuite(
+        _files("tests/alerts/test_*.py"), groups=("boto3",), wrapper="harness.isolated"
+    ),
+    "slurm": PythonSuite(_files("tests/slurm/test_*.py"), wrapper="harness.isolated"),
     "insight": PythonSuite(_files("tests/insight/test_*.py"), groups=("mcp",), in_memory=True),
     "python": PythonSuite(
         _files("tests/python_package/test_*.py", without=_TORCH_FILES),

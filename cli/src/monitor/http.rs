@@ -55,7 +55,7 @@ async fn answer(request: Request<()>, process: Arc<MonitoredProcess>) -> hyper::
         _ if ![Method::GET, Method::HEAD].contains(request.method()) => {
             (StatusCode::METHOD_NOT_ALLOWED, PLAIN, "use GET\n".into())
         }
-        "/metrics" => (StatusCode::OK, pando_metrics::CONTENT_TYPE, process.metrics()),
+        "/metrics" => (StatusCode::OK, pando_metrics::CONTENT_TYPE, process.metrics().await),
         "/healthz" => (StatusCode::OK, PLAIN, "ok\n".into()),
         "/readyz" => match process.check_ready().await {
             Ok(()) => (StatusCode::OK, PLAIN, "ready\n".into()),

@@ -108,6 +108,7 @@ fn as_value(address: &str, report: &FullReport) -> Value {
         "staged": root.map(|root| &root.staged),
         "health": health(report),
         "problems": report.problems,
+        "problem_codes": report.coded_problems().codes(),
     })
 }
 
@@ -148,8 +149,8 @@ fn as_text(address: &str, report: &FullReport) -> output::Text {
     for location in root.iter().flat_map(|root| &root.staged) {
         text.push(&format!("bytes of files are only on {location}"));
     }
-    for problem in &report.problems {
-        text.push(&format!("! {problem}"));
+    for problem in report.coded_problems().0 {
+        text.push(&format!("! {} [{}]", problem.text, problem.kind.code()));
     }
     text
 }

@@ -66,6 +66,7 @@ pub struct GatewayProbe(Arc<AccessKeys>);
 impl GatewayProbe {
     pub fn add_metrics(&self, page: &mut Page) {
         GATEWAY.add_to(page);
+        page.client_certificate(self.0.config.client.tls.as_ref().and_then(|tls| tls.valid_until()));
     }
 
     /// Fails with the reason why the gateway cannot serve.

@@ -11,6 +11,7 @@ use futures::{FutureExt, StreamExt};
 use pando_rpc::Pool;
 use pando_types::ShardId;
 use pando_types::limits::REPORT_WAIT_MS;
+use pando_types::problem::{Problem, ProblemKind};
 pub use pando_types::report::{ClusterReport, FullReport, NodeLevels, RootFigures, ShardFigures};
 use pando_types::report::{removal_notice, silence_notice};
 use pando_types::request::{Ask, ReadClusterReport, ReadShardMap, RequestMessage};
@@ -124,19 +125,20 @@ fn best(mut reports: Vec<(String, FullReport)>, named: &BTreeSet<String>) -> Res
         (report.outage.is_none(), leads, report.shard_map.epoch, report.versions.len())
     };
     let Some(mut best) = reports.iter().map(|(_, report)| report).max_by_key(rank).cloned() else { return Ok(None) };
+    let mut problems = best.coded_problems();
     for node in reports.iter().map(|(_, report)| &report.reporter) {
         if best.nodes.iter().any(|status| status.id == *node && status.replicas.is_none())
             && !best.incompatible.contains(node)
         {
             let (other, silence) = (best.reporter, silence_notice(&best.shard_map, *node));
-            best.cluster.problems.retain(|problem| !problem.starts_with(&silence));
-            best.cluster.problems.insert(
-                0,
-                format!("node {node} is alive, but node {other} cannot reach it; repair the network between them"),
-            );
-        } else if let Some(notice) = removal_notice(&best.shard_map, *node) {
-            best.cluster.problems.insert(0, notice);
+            problems.0.retain(|problem| !problem.text.starts_with(&silence));
+            let text =
+                format!("node {node} is alive, but node {other} cannot reach it; repair the network between them");
+            problems.0.insert(0, Problem { kind: ProblemKind::NodeUnreachable, text });
+        } else if let Some(text) = removal_notice(&best.shard_map, *node) {
+            problems.0.insert(0, Problem { kind: ProblemKind::NodeRemoved, text });
         }
     }
+    best.set_problems(&problems);
     Ok(Some(best))
 }

@@ -33,6 +33,7 @@ pub mod name;
 pub mod note;
 pub mod pando_attributes;
 pub mod placement;
+pub mod problem;
 pub mod project;
 pub mod reach;
 pub mod report;

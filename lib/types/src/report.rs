@@ -12,6 +12,7 @@ use crate::backup::BackupFigures;
 use crate::codec::Since;
 use crate::ids::{NodeId, ShardId};
 use crate::level::{FeatureLevel, Release};
+use crate::problem::Problems;
 use crate::shard_map::ShardMap;
 use crate::status::{MountInfo, NodeStatus, Replica, Totals};
 
@@ -42,6 +43,9 @@ pub struct NodeReport {
     pub problems: Vec<String>,
     #[serde(with = "Since::<3>")]
     pub backup: BackupFigures,
+    /// The code of each of `problems`.
+    #[serde(with = "Since::<3>")]
+    pub problem_codes: Vec<String>,
 }
 
 /// Sums over one shard, or over all.
@@ -114,6 +118,9 @@ pub struct FullReport {
     /// The bytes of state of each shard. Only the leader of shard 0 knows them.
     #[serde(with = "Since::<3>")]
     pub shard_sizes: BTreeMap<crate::ids::ShardId, u64>,
+    /// The code of each of [`ClusterReport::problems`]. Use [`FullReport::set_problems`].
+    #[serde(with = "Since::<3>")]
+    pub problem_codes: Vec<String>,
 }
 
 impl Deref for FullReport {
@@ -132,6 +139,15 @@ pub struct NodeLevels {
 }
 
 impl FullReport {
+    pub fn coded_problems(&self) -> Problems {
+        Problems::from_lists(&self.problems, &self.problem_codes)
+    }
+
+    pub fn set_problems(&mut self, problems: &Problems) {
+        self.cluster.problems = problems.texts();
+        self.problem_codes = problems.codes();
+    }
+
     /// The highest level that all nodes know. `None` while a node does not report.
     pub fn level_available(&self) -> Option<FeatureLevel> {
         self.nodes.iter().map(|node| self.levels.get(&node.id).map(|levels| levels.max)).min()?

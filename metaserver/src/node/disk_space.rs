@@ -16,17 +16,24 @@ const CACHE_TIME: Duration = Duration::from_millis(200);
 pub struct DiskSpace {
     probe: Box<dyn Fn() -> bool + Send + Sync>,
     cached: Mutex<Option<(Instant, bool)>>,
+    folder: Option<PathBuf>,
 }
 
 impl DiskSpace {
     /// Checks the disk that holds `folder`.
     pub fn of(folder: PathBuf) -> DiskSpace {
-        DiskSpace::with_probe(move || Disk::of(&folder).is_some_and(|disk| disk.free < disk.reserved / 2))
+        let probed = folder.clone();
+        let probe = move || Disk::of(&probed).is_some_and(|disk| disk.free < disk.reserved / 2);
+        DiskSpace { folder: Some(folder), ..DiskSpace::with_probe(probe) }
     }
 
     /// Uses `probe`, which returns true if space is low.
     pub fn with_probe(probe: impl Fn() -> bool + Send + Sync + 'static) -> DiskSpace {
-        DiskSpace { probe: Box::new(probe), cached: Mutex::default() }
+        DiskSpace { probe: Box::new(probe), cached: Mutex::default(), folder: None }
+    }
+
+    pub(crate) fn measure(&self) -> Option<Disk> {
+        Disk::of(self.folder.as_ref()?)
     }
 
     /// Whether space is low. An object store on the same disk refuses file content earlier than

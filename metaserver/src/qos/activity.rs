@@ -99,9 +99,12 @@ fn labelled(table: &Projects) -> impl Iterator<Item = (ProjectId, Vec<(&'static 
     let directories = table.rows.iter().filter(|(_, project)| project.tenant.is_none() && project.qos.is_set());
     let directories = directories.filter(|(_, project)| !project.state.is_ending());
     let ids = tenants.chain(directories).map(|(id, _)| *id).take(PROJECTS_IN_METRICS_MAX);
-    ids.chain([ProjectId::NONE]).map(|id| {
-        let tenant = table.tenant_of(id);
-        let directory = if tenant.is_some_and(|(root, _)| root == id) { String::new() } else { id.to_string() };
-        (id, vec![("tenant", tenant.map(|(_, name)| name.to_string()).unwrap_or_default()), ("directory", directory)])
-    })
+    ids.chain([ProjectId::NONE]).map(|id| (id, labels_of(table, id)))
+}
+
+/// The labels of a project's series.
+pub(crate) fn labels_of(table: &Projects, id: ProjectId) -> Vec<(&'static str, String)> {
+    let tenant = table.tenant_of(id);
+    let directory = if tenant.is_some_and(|(root, _)| root == id) { String::new() } else { id.to_string() };
+    vec![("tenant", tenant.map(|(_, name)| name.to_string()).unwrap_or_default()), ("directory", directory)]
 }

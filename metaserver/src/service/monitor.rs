@@ -1,6 +1,7 @@
 //! A server's metrics and its readiness.
 //!
-//! Invariant: a scrape reads memory only, so it works without a majority.
+//! Not here: the series of the whole cluster (`cluster_series.rs`).
+//! Invariant: these series need no other node, so a scrape works without a majority.
 
 use std::sync::atomic::Ordering;
 
@@ -77,6 +78,12 @@ impl Service {
             "1 if the disk is too full for new names",
             node.is_low_on_space().into(),
         );
+        if let Some(disk) = node.disk() {
+            page.number("server_disk_bytes", "Size of the disk with the log and the state", disk.total);
+            page.number("server_disk_free_bytes", "Free space on that disk", disk.free);
+        }
+        let end = node.peers.certificate_end();
+        page.time("server_certificate_end_time_seconds", "When this node's certificate expires, since 1970", end);
     }
 
     /// Succeeds if this node is a member, votes in each shard that is placed on it, and these

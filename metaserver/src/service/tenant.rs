@@ -10,6 +10,7 @@ use futures::FutureExt;
 use pando_engine::read;
 use pando_types::caller::Caller;
 use pando_types::limits::COPIES_PER_READ_MAX;
+use pando_types::problem::{ProblemKind, Problems};
 use pando_types::project::{ProjectReport, TenantName};
 use pando_types::report::{ClusterReport, FullReport, RootFigures, ShardFigures};
 use pando_types::request::{
@@ -275,6 +276,7 @@ impl Confined<'_> {
             client_releases: _,
             backup: _,
             shard_sizes: _,
+            problem_codes: _,
         } = status::collect(self.node).await?;
         let ClusterReport { reporter, mount, shard_map, mut nodes, versions, certificate_ends, root, outage, .. } =
             cluster;
@@ -289,7 +291,8 @@ impl Confined<'_> {
             let own = self.tenant.sessions(self.node).await?;
             (*sessions, *applied, *staged) = (own.open, 0, own.staged);
         }
-        let problems = Vec::from_iter(outage.clone());
+        let mut problems = Problems::default();
+        problems.add(ProblemKind::NoMajority, outage.clone());
         let cluster = ClusterReport {
             reporter,
             mount,
@@ -300,7 +303,7 @@ impl Confined<'_> {
             figures,
             root,
             outage,
-            problems,
+            problems: problems.texts(),
         };
         Ok(Box::new(FullReport {
             cluster,
@@ -311,6 +314,7 @@ impl Confined<'_> {
             client_releases: BTreeMap::new(),
             shard_sizes: BTreeMap::new(),
             backup: None,
+            problem_codes: problems.codes(),
         }))
     }
 }

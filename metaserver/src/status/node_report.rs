@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::join_all;
 use pando_engine::read;
+use pando_types::problem::{ProblemKind, Problems};
 use pando_types::report::{NodeLevels, NodeReport, RootFigures, ShardFigures};
 use pando_types::shard_map::ShardMap;
 use pando_types::{ErrorKind, FsError, MapEpoch, ShardId};
@@ -35,26 +36,32 @@ pub(crate) async fn collect(node: &LocalNode, epoch: MapEpoch) -> NodeReport {
         root: None,
         client_releases: node.leader(ShardId(0)).map(|leader| leader.clients.releases()).unwrap_or_default(),
         problems: Vec::new(),
+        problem_codes: Vec::new(),
         certificate_end: None,
         backup: node.backup_figures(),
     };
-    add_certificate(node, &mut report);
+    let mut problems = Problems::default();
+    add_certificate(node, &mut report, &mut problems);
     if let Err(error) = opened {
-        report.problems.push(format!("node {} cannot use the object store: {}", report.node, error.detail));
+        let text = format!("node {} cannot use the object store: {}", report.node, error.detail);
+        problems.push(ProblemKind::StoreUnusable, text);
     }
     for (shard, read) in reads {
         match read {
-            Ok(Ok((figures, root, problems))) => {
+            Ok(Ok((figures, root, of_shard))) => {
                 report.led.insert(shard, figures);
                 report.root = report.root.or(root);
-                report.problems.extend(problems);
+                problems.append(of_shard);
             }
             Ok(Err(error)) if !matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Redirect(_)) => {
-                report.problems.push(format!("node {} cannot read shard {shard}: {}", report.node, error.detail));
+                let text = format!("node {} cannot read shard {shard}: {}", report.node, error.detail);
+                problems.push(ProblemKind::ShardUnreadable, text);
             }
             Ok(Err(_)) | Err(_) => {}
         }
     }
+    report.problems = problems.texts();
+    report.problem_codes = problems.codes();
     report
 }
 
@@ -62,21 +69,23 @@ pub(crate) async fn collect(node: &LocalNode, epoch: MapEpoch) -> NodeReport {
 async fn read_led(
     node: &LocalNode,
     replica: &Replica,
-) -> Result<(ShardFigures, Option<RootFigures>, Vec<String>), FsError> {
-    let mut problems = Vec::from_iter(replica.divergence().await?.and_then(|found| found.problem()));
+) -> Result<(ShardFigures, Option<RootFigures>, Problems), FsError> {
+    let mut problems = Problems::default();
+    problems.add(ProblemKind::ReplicasDiffer, replica.divergence().await?.and_then(|found| found.problem()));
     let stalled = &node.leader(replica.shard)?.stalled;
-    problems.extend(stalled.cut_off_problems(&replica.summary().snapshots));
-    problems.extend(stalled.purge_problems());
-    problems.extend(stalled.move_problem(replica.shard));
-    problems.extend(replica.read(|view| stalled.damage_problem(view, replica.shard)).await?);
+    problems.add(ProblemKind::RemovedTreeHeld, stalled.cut_off_problems(&replica.summary().snapshots));
+    problems.add(ProblemKind::RemovedTreeStalled, stalled.purge_problems());
+    problems.add(ProblemKind::SmallFilesUnmoved, stalled.move_problem(replica.shard));
+    problems.add(ProblemKind::SegmentsDamaged, replica.read(|view| stalled.damage_problem(view, replica.shard)).await?);
     let mut root = None;
     if replica.shard == ShardId(0) {
-        problems.extend(snapshot_usage::problem(replica).await?);
-        problems.extend(super::quotas::problems(&replica.summary().projects));
-        problems.extend(crate::qos::bandwidth::problems(node));
-        problems.extend(node.backup.problem());
+        problems.add(ProblemKind::SnapshotsNearLimit, snapshot_usage::problem(replica).await?);
+        problems.add(ProblemKind::SoftQuotaExceeded, super::quotas::problems(&replica.summary().projects));
+        problems.add(ProblemKind::WriteLimitIgnored, crate::qos::bandwidth::problems(node));
+        problems.add(ProblemKind::BackupStalled, node.backup.problem());
         if node.cluster.map()?.backup.is_unaccepted {
-            problems.push("the cluster is restored, and frees no space until you run `pando backup accept`".into());
+            let text = "the cluster is restored, and frees no space until you run `pando backup accept`";
+            problems.push(ProblemKind::RestoreUnaccepted, text.into());
         }
         let (sessions, staged) =
             replica.read(|view| Ok((read::sessions(view, replica.shard)?.len(), read::staged(view)?))).await?;
@@ -98,10 +107,13 @@ async fn read_led(
     Ok((figures.await?, root, problems))
 }
 
-fn add_certificate(node: &LocalNode, report: &mut NodeReport) {
+fn add_certificate(node: &LocalNode, report: &mut NodeReport, problems: &mut Problems) {
     let (Some(end), id) = (node.peers.certificate_end(), report.node) else { return };
     report.certificate_end = Some(humantime::format_rfc3339_seconds(end).to_string());
-    report.problems.extend(pando_rpc::expiry_warning(end, std::time::SystemTime::now()).map(|warning| {
-        format!("the certificate of node {id} {warning}; make a new one with `pando cert node` and copy it over the old files")
-    }));
+    if let Some(warning) = pando_rpc::expiry_warning(end, std::time::SystemTime::now()) {
+        let text = format!(
+            "the certificate of node {id} {warning}; make a new one with `pando cert node` and copy it over the old files"
+        );
+        problems.push(ProblemKind::CertificateExpiring, text);
+    }
 }

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 
 use pando_types::NodeId;
+use pando_types::problem::{ProblemKind, Problems};
 use pando_types::report::NodeReport;
 use pando_types::request::NodeStatus;
-use pando_types::shard_map::ShardMap;
+use pando_types::shard_map::{Shard, ShardMap};
 use pando_types::status::Replica as ReplicaStatus;
 
 use super::outage::{self, without_log};
@@ -14,50 +15,16 @@ use crate::placement::shards::list_nodes;
 use crate::placement::voters::leader_of;
 
 /// Returns a message for each problem of a node or shard.
-pub(crate) fn problems(map: &ShardMap, nodes: &[NodeStatus]) -> Vec<String> {
-    let mut problems = outage::silent_nodes(map, nodes);
+pub(crate) fn problems(map: &ShardMap, nodes: &[NodeStatus]) -> Problems {
+    let mut problems = Problems::default();
+    problems.add(ProblemKind::NodeDown, outage::silent_nodes(map, nodes));
     let is_short = |node: &&NodeStatus| node.replicas.iter().flatten().any(|replica| replica.short_of_room);
     for node in nodes.iter().filter(is_short) {
-        problems.push(format!("the disk of node {} is nearly full; delete files, or give it a larger one", node.id));
+        let text = format!("the disk of node {} is nearly full; delete files, or give it a larger one", node.id);
+        problems.push(ProblemKind::DiskNearlyFull, text);
     }
     for shard in &map.shards {
-        let of = |node: &'_ NodeStatus| -> Option<ReplicaStatus> {
-            node.replicas.as_ref()?.iter().find(|r| r.shard == shard.id).cloned()
-        };
-        let found: Vec<(NodeId, ReplicaStatus)> = nodes.iter().filter_map(|n| Some((n.id, of(n)?))).collect();
-        let failed = found.iter().filter(|(_, replica)| !replica.working);
-        problems.extend(failed.map(|(id, _)| {
-            format!(
-                "the replica of shard {} on node {id} has failed; its log says why, restart it after fixing the cause",
-                shard.id
-            )
-        }));
-        let lost = without_log(shard.id, nodes);
-        problems.extend(lost.iter().map(|id| {
-            format!(
-                "node {id} lacks its log of shard {} and does not vote; a majority of the others rebuilds it",
-                shard.id
-            )
-        }));
-        let works = |id: &NodeId| found.iter().any(|(node, replica)| node == id && replica.working);
-        let up = shard.replicas.iter().filter(|id| works(id) && !lost.contains(id)).count();
-        let (all, wanted) = (shard.replicas.len(), usize::from(map.replicas));
-        if up < all && all > 1 {
-            let consequence = if up * 2 > all { "it is still available" } else { "it takes no changes" };
-            problems.push(format!("shard {} has {up} of its {all} replicas, {consequence}", shard.id));
-        }
-        if all < wanted && map.nodes.len() > 1 {
-            problems.push(format!(
-                "shard {} has {all} replica{} instead of {wanted}; add nodes with `pando node add`",
-                shard.id,
-                if all == 1 { "" } else { "s" }
-            ));
-        }
-        if let Some(leader) = leader_of(shard.id, nodes).filter(|leader| leader.voters != shard.replicas) {
-            let (from, to) = (list_nodes(&leader.voters), list_nodes(&shard.replicas));
-            problems.push(format!("shard {} is moving from nodes {from} to nodes {to}", shard.id));
-        }
-        problems.extend(planner::shared_domain(map, shard));
+        add_of_shard(map, shard, nodes, &mut problems);
     }
     for node in map.nodes.iter().filter(|node| node.draining) {
         let held = map.shards.iter().filter(|shard| {
@@ -65,14 +32,60 @@ pub(crate) fn problems(map: &ShardMap, nodes: &[NodeStatus]) -> Vec<String> {
             let votes = |leader: &ReplicaStatus| leader.voters.contains(&node.id);
             shard.replicas.contains(&node.id) || leader_of(shard.id, nodes).is_none_or(votes)
         });
-        let held = held.count();
-        problems.push(match held {
+        let text = match held.count() {
             0 => format!("node {0} is drained and can be switched off and removed (`pando node remove {0}`)", node.id),
             1 => format!("node {} is draining, 1 replica is still on it", node.id),
             held => format!("node {} is draining, {held} replicas are still on it", node.id),
-        });
+        };
+        problems.push(ProblemKind::NodeDraining, text);
     }
     problems
+}
+
+fn add_of_shard(map: &ShardMap, shard: &Shard, nodes: &[NodeStatus], problems: &mut Problems) {
+    let of = |node: &'_ NodeStatus| -> Option<ReplicaStatus> {
+        node.replicas.as_ref()?.iter().find(|r| r.shard == shard.id).cloned()
+    };
+    let found: Vec<(NodeId, ReplicaStatus)> = nodes.iter().filter_map(|n| Some((n.id, of(n)?))).collect();
+    for (id, _) in found.iter().filter(|(_, replica)| !replica.working) {
+        let text = format!(
+            "the replica of shard {} on node {id} has failed; its log says why, restart it after fixing the cause",
+            shard.id
+        );
+        problems.push(ProblemKind::ReplicaFailed, text);
+    }
+    let lost = without_log(shard.id, nodes);
+    for id in &lost {
+        let text = format!(
+            "node {id} lacks its log of shard {} and does not vote; a majority of the others rebuilds it",
+            shard.id
+        );
+        problems.push(ProblemKind::ReplicaWithoutLog, text);
+    }
+    let works = |id: &NodeId| found.iter().any(|(node, replica)| node == id && replica.working);
+    let up = shard.replicas.iter().filter(|id| works(id) && !lost.contains(id)).count();
+    let all = shard.replicas.len();
+    if up < all && all > 1 {
+        let consequence = if up * 2 > all { "it is still available" } else { "it takes no changes" };
+        let text = format!("shard {} has {up} of its {all} replicas, {consequence}", shard.id);
+        problems.push(ProblemKind::ReplicasDown, text);
+    }
+    let wanted = usize::from(map.replicas);
+    if all < wanted && map.nodes.len() > 1 {
+        let text = format!(
+            "shard {} has {all} replica{} instead of {wanted}; add nodes with `pando node add`",
+            shard.id,
+            if all == 1 { "" } else { "s" }
+        );
+        problems.push(ProblemKind::ReplicasTooFew, text);
+    }
+    if let Some(leader) = leader_of(shard.id, nodes).filter(|leader| leader.voters != shard.replicas) {
+        let from = list_nodes(&leader.voters);
+        let to = list_nodes(&shard.replicas);
+        problems
+            .push(ProblemKind::ShardMoving, format!("shard {} is moving from nodes {from} to nodes {to}", shard.id));
+    }
+    problems.add(ProblemKind::ReplicasShareDomain, planner::shared_domain(map, shard));
 }
 
 /// A message if two nodes send mounts to different object stores.
@@ -92,6 +105,11 @@ mod tests {
     use pando_types::shard_map::{Labels, Node};
 
     use super::*;
+
+    fn problems(map: &ShardMap, nodes: &[NodeStatus]) -> Vec<String> {
+        let found = super::problems(map, nodes).0.into_iter();
+        found.map(|problem| format!("{} [{}]", problem.text, problem.kind.code())).collect()
+    }
 
     #[test]
     fn status_names_each_problem_of_nodes_and_shards() {
@@ -125,7 +143,7 @@ mod tests {
                 && found[1].contains("2 of its 3 replicas, it is still available")
         );
         let found = problems(&map, &[node(1, true), node(2, false), node(3, false)]);
-        assert!(found[2].contains("it takes no changes"), "{found:?}");
+        assert!(found[2].contains("it takes no changes [replicas-down]"), "{found:?}");
         let full = ReplicaStatus { short_of_room: true, ..replica.clone() };
         let full = NodeStatus { id: NodeId(2), replicas: Some(vec![full]) };
         assert!(problems(&map, &[node(1, true), full, node(3, true)])[0].contains("disk of node 2 is nearly full"));
@@ -133,12 +151,17 @@ mod tests {
         let halted = NodeStatus { id: NodeId(3), replicas: Some(vec![halted]) };
         let found = problems(&map, &[node(1, true), node(2, true), halted]);
         assert!(found[0].contains("node 3 has failed") && found[1].contains("2 of its 3"), "{found:?}");
+        assert!(found[0].ends_with("[replica-failed]"), "{found:?}");
         let empty = ReplicaStatus { voters: Vec::new(), applied: 0, ..replica.clone() };
         let found =
             problems(&map, &[node(1, true), node(2, true), NodeStatus { id: NodeId(3), replicas: Some(vec![empty]) }]);
         assert!(found[0].contains("node 3 lacks its log") && found[1].contains("2 of its 3"), "{found:?}");
+        assert!(found[0].ends_with("[replica-without-log]"), "{found:?}");
         map.shards[0].replicas.pop();
         let found = problems(&map, &[node(1, true), node(2, true), node(3, true)]);
-        assert!(found.iter().any(|p| p.contains("is moving from nodes 1, 2, 3 to nodes 1, 2")), "{found:?}");
+        assert!(
+            found.iter().any(|p| p.contains("is moving from nodes 1, 2, 3 to nodes 1, 2 [shard-moving]")),
+            "{found:?}"
+        );
     }
 }

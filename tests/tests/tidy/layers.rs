@@ -231,7 +231,7 @@ pub const LAYERS: &[Layer] = &[
             "attr comparison extent file_lock shard_map",
             "codec placement reach slot_blocks staging",
             "format",
-            "backup_settings epoch hash ids input level limits",
+            "backup_settings epoch hash ids input level limits problem",
         ],
     },
     Layer {

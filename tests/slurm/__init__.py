@@ -1,0 +1,1 @@
+"""The scripts for Slurm, on two nodes of the real one."""
