@@ -52,6 +52,15 @@ groups:
           summary: "`pando status` has reported {{ $labels.kind }} for an hour."
           manual: "docs/operate/alerts.md#{{ $labels.kind }}"
 
+      - alert: PandoServerCutOff
+        # The status misses a cut between two nodes that both reach the one that reports.
+        expr: pando_server_leaderless_replicas > 0 and on (job) pando_cluster_available == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} does not reach the leaders of {{ $value }} of its shards."
+          manual: docs/operate/alerts.md#alerts
+
       - alert: PandoFrequentElections
         expr: max by (job) (changes(pando_server_terms[30m])) > 10
         for: 30m
@@ -99,7 +108,10 @@ groups:
           manual: docs/operate/alerts.md#alerts
 
       - alert: PandoMountErrors
-        expr: increase(pando_io_errors_total[10m]) > 0
+        # The second line is for errors before a new mount's first scrape.
+        expr: >-
+          increase(pando_io_errors_total[10m]) > 0
+          or (pando_io_errors_total > 0 and time() - pando_start_time_seconds < 600)
         labels: {severity: warning}
         annotations:
           summary: Programs on {{ $labels.instance }} get EIO. The mount's log says why.

@@ -18,4 +18,13 @@ for mount in "${STAGING_MOUNTS[@]}"; do
     status=1
   fi
 done
+
+# Slurm keeps the reason of an earlier drain. With its own, the health check would resume the node.
+if [ "$status" != 0 ]; then
+  exec 9>/run/pando-slurm.lock && flock --timeout 20 9
+  reason=$(sinfo --noheader --all --Node --nodes="$SLURMD_NODENAME" --format=%E)
+  if [[ "$reason" == "pando: "* ]]; then
+    scontrol update NodeName="$SLURMD_NODENAME" State=DRAIN Reason="Epilog error"
+  fi
+fi
 exit "$status"

@@ -16,9 +16,11 @@ fault_of() {
   if ! timeout -s KILL "$CHECK_SECONDS" pando top --json -- "$mount" >/dev/null 2>"$output"; then
     echo "$mount is not mounted, or its process does not answer"
   else
-    # Only a mount that is in touch with its servers can say that a name does not exist.
+    # Only a mount that is in touch with its servers can say that a name does not exist, or that a
+    # squashed root may not look for it.
     timeout -s KILL "$CHECK_SECONDS" stat -- "$mount/.pando-health-check-$$" >"$output" 2>&1
-    grep -q 'No such file or directory' "$output" || echo "$mount gets no answer from its servers"
+    grep -qE '(No such file or directory|Permission denied)$' "$output" ||
+      echo "$mount gets no answer from its servers"
   fi
   rm -f "$output"
 }
@@ -30,13 +32,15 @@ for mount in "${MOUNTS[@]}"; do
   [ -z "$fault" ] || break
 done
 
-reason=$(sinfo --noheader --all --Node --nodes="$node" --format=%E) || exit 1
-reason=${reason%%$'\n'*}
+# The epilog changes the reason too.
+exec 9>/run/pando-slurm.lock && flock --timeout 20 9 || exit 1
+read -r state reason < <(sinfo --noheader --all --Node --nodes="$node" --format='%T %E') || exit 1
 if [ "$reason" != none ] && [[ "$reason" != "pando: "* ]]; then
   exit 0
 fi
 if [ -n "$fault" ]; then
   [ "$reason" = "pando: $fault" ] || scontrol update NodeName="$node" State=DRAIN Reason="pando: $fault"
-elif [ "$reason" != none ]; then
+elif [ "$reason" != none ] && [[ "$state" != *[@^]* ]]; then
+  # These signs stand for a reboot, which drains a node without changing its reason.
   scontrol update NodeName="$node" State=UNDRAIN
 fi

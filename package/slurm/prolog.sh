@@ -33,7 +33,10 @@ read -r -d '' -a words <<<"${SLURM_JOB_COMMENT:-}"
 for word in "${words[@]}"; do
   [[ "$word" == pando-warm=* ]] || continue
   outcome=warmed
-  output=$(warm "${word#*=}") || outcome="not warmed in full"
+  if ! output=$(warm "${word#*=}"); then
+    outcome="not warmed in full"
+    [ "$SECONDS" -lt "$WARM_SECONDS" ] || output="the $WARM_SECONDS s of WARM_SECONDS are over"
+  fi
   printf '%(%FT%T)T job %s: %q is %s: %s\n' -1 "$SLURM_JOB_ID" "${word#*=}" "$outcome" \
     "${output//$'\n'/; }" >>"$LOG"
 done

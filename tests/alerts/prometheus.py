@@ -21,6 +21,7 @@ def quick_rules():
     """Only times change."""
     rules = re.sub(r"for: \d+m", "for: 1s", RULES)
     rules = re.sub(r"\[(5|10|15)m\]", "[5s]", rules).replace("[30m]", "[15s]")
+    rules = rules.replace("start_time_seconds < 600", "start_time_seconds < 5")
     return rules.replace("oldest_seconds > 900", "oldest_seconds > 2")
 
 

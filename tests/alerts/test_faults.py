@@ -133,6 +133,29 @@ def test_dead_nodes(watched):
     watched.pando.wait_ready()
 
 
+def test_server_that_is_cut_off_does_not_speak_for_the_cluster(watched):
+    (shard,) = watched.pando.shards()
+    node = next(node for node in shard.members if node != shard.leader)
+    server = watched.pando.servers[node]
+    # Its group tells its packets from those of the others on loopback.
+    server.kill()
+    server.command = ["setpriv", "--regid=4242", "--clear-groups", *server.command]
+    server.start()
+    rule = f"meta skgid 4242 tcp sport != {SERVERS[node].split(':')[1]} drop"
+    chain = f"chain out {{ type filter hook output priority 0; {rule}; }}"
+    tool("nft", "-f", "-", stdin=f"table inet cut {{\n{chain}\n}}\n")
+    try:
+        watched.expect_firing("PandoServerCutOff")
+        assert watched.prometheus.query('pando_problems{kind="no-majority"} > 0')
+        panels = json.loads((FILES / "cluster.json").read_text())["panels"]
+        (panel,) = (panel for panel in panels if panel["title"] == "Problems by code")
+        shown = watched.prometheus.query(panel["targets"][0]["expr"].replace("$job", "servers"))
+        codes = {row["metric"]["kind"] for row in shown}
+        assert "node-down" in codes and "no-majority" not in codes
+    finally:
+        tool("nft", "delete", "table", "inet", "cut")
+
+
 def test_missing_store(watched):
     def write():
         with (watched.mount.point / "direct").open("wb", buffering=0) as file:

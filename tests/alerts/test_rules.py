@@ -23,6 +23,10 @@ CASES = {
     "PandoSeriousProblem": ({'problems{kind="segments-damaged"}': GAUGE.format(0, 1)}, 1),
     "PandoProblem": ({'problems{kind="of-a-later-version"}': GAUGE.format(0, 2)}, 5),
     "PandoChangeUnfinished": ({'problems{kind="shard-moving"}': GAUGE.format(0, 1)}, 60),
+    "PandoServerCutOff": (
+        {"cluster_available": "1x170", "server_leaderless_replicas": GAUGE.format(0, 1)},
+        5,
+    ),
     "PandoFrequentElections": ({"server_terms": GROWING}, 40),
     "PandoReplicaLags": ({"cluster_replica_lag_entries": GAUGE.format(10000, 10001)}, 10),
     "PandoDiskFillsUp": (
@@ -75,6 +79,11 @@ def test_node_that_is_cut_off_does_not_make_a_working_cluster_unavailable(tmp_pa
         'problems{instance="alone",kind="no-majority"}': "1x20",
     }
     check(tmp_path, series, {20: []})
+
+
+def test_errors_before_the_first_scrape_of_a_mount_count_for_ten_minutes(tmp_path):
+    series = {"io_errors_total": "2x20", "start_time_seconds": "0x20"}
+    check(tmp_path, series, {1: ["PandoMountErrors"], 11: []})
 
 
 def test_manual_has_each_alert_with_its_severity_and_each_code_that_a_rule_names():

@@ -49,7 +49,8 @@ PartitionName=all Nodes=ALL Default=YES
 def settings_of_the_manual():
     """The lines that the page tells to add to slurm.conf, with more frequent checks."""
     page = (CHECKOUT / "docs/operate/slurm.md").read_text()
-    lines = page.split("```ini\n")[1].split("```")[0]
+    (lines,) = (block for block in page.split("```") if "\nHealthCheckProgram=" in block)
+    lines = lines.removeprefix("text\n")
     assert "HealthCheckInterval=60\n" in lines
     return lines.replace("HealthCheckInterval=60\n", "HealthCheckInterval=2\n")
 

@@ -1,7 +1,9 @@
 """Jobs of an ordinary user, with the settings and the batch script of the manual."""
 
 import os
+import shutil
 from contextlib import contextmanager
+from pathlib import Path
 
 import harness
 import pytest
@@ -10,7 +12,7 @@ from harness.sandbox import tool
 
 from package.shell import CHECKOUT
 
-from .site import LOG, NODES, started
+from .site import LOG, NODES, SCRIPTS, SETTINGS, started
 
 # Stands for the manual's program. In its first run, rank 1 never finishes the second checkpoint.
 TRAIN = """#!/bin/bash
@@ -57,7 +59,7 @@ def test_requeued_job_resumes_and_its_failed_attempt_stays_out_of_the_checkpoint
         return (run / "step-1").exists() and [attempt["done"] for attempt in staged] == [1]
 
     page = (CHECKOUT / "docs/operate/slurm.md").read_text()
-    script = page.split("```bash\n#!/bin/bash\n")[1].split("```")[0]
+    script = page.split("```text\n#!/bin/bash\n")[1].split("```")[0]
     program = site.root / "train.sh"
     program.write_text(TRAIN)
     program.chmod(0o755)
@@ -107,7 +109,7 @@ def test_node_whose_bytes_are_not_stored_in_time_is_drained_and_stays_so(site):
         harness.wait_until("the drain", lambda: site.node("n1") == "drained Epilog error", 60)
     assert "/mnt/pando is not flushed" in LOG.read_text()
     harness.run("flush", "--this-mount", site.root)
-    tool("env", "SLURMD_NODENAME=n1", "/usr/share/pando/slurm/health-check.sh")
+    tool("env", "SLURMD_NODENAME=n1", f"{SCRIPTS}/health-check.sh")
     assert site.node("n1") == "drained Epilog error"
     tool("scontrol", "update", "NodeName=n1", "State=RESUME")
 
@@ -127,3 +129,35 @@ def test_health_check_drains_a_node_while_its_mount_or_the_servers_hang(site):
     wait_for_reason("n1", "gets no answer from its servers")
     site.pando.servers[1].resume()
     site.wait_until_idle()
+
+
+def test_failed_epilog_keeps_a_node_that_the_health_check_has_drained(site):
+    def add_setting(line):
+        settings.write_text(f"{SETTINGS}\n{line}\n")
+
+    settings = Path("/etc/pando/slurm.conf")
+    with store_away(site):
+        job = site.submit("seq 300000 >/mnt/pando/both; sleep 100", "-w", "n1")
+        harness.wait_until("the bytes", lambda: metric(site.mounts["n1"], "staging_bytes"))
+        add_setting("MOUNTS=(/mnt/missing)")
+        harness.wait_until("the drain", lambda: "pando: /mnt/missing" in site.node("n1"))
+        tool("scancel", job)
+        harness.wait_until("the reason", lambda: site.node("n1") == "drained Epilog error", 60)
+        add_setting("")
+        harness.wait_until("the other node", lambda: site.node("n2") == "idle none")
+        assert site.node("n1") == "drained Epilog error"
+    tool("scontrol", "update", "NodeName=n1", "State=RESUME")
+
+
+def test_health_check_passes_a_mount_that_is_closed_to_a_squashed_root(site):
+    (site.root / "team").mkdir(0o700)
+    shutil.chown(site.root / "team", "daemon")
+    with site.pando.mounted("--root-squash", below="/team") as point:
+        with pytest.raises(PermissionError):
+            os.listdir(point)
+        # The daemons' namespaces lack this mount, so their checks must not see the setting.
+        private = 'mount --bind "$0" /etc/pando/slurm.conf && "$1" && sinfo -h -N -n n1 -o %E'
+        settings = site.pando.folder / "squashed.conf"
+        settings.write_text(f"MOUNTS=({point})\nSLURMD_NODENAME=n1\n")
+        check = f"{SCRIPTS}/health-check.sh"
+        assert tool("unshare", "--mount", "sh", "-c", private, settings, check) == "none\n"

@@ -57,7 +57,7 @@ fn wait_for_mount(path: &Path, timeout: Duration) -> anyhow::Result<Duration> {
         ensure!(
             figure(&sample, "staging_lost_segments_total") == 0.0,
             "this mount has missed segments on its staging disk; without --this-mount, `pando flush` names the files \
-             that have lost bytes"
+             that have lost bytes, and `pando mount --replace` ends this error"
         );
         if figure(&sample, "staging_oldest_seconds") <= waited.as_secs_f64() {
             return Ok(waited);
