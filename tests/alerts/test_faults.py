@@ -50,6 +50,9 @@ class Watched:
     def expect_quiet(self):
         def attempt():
             expect(self.prometheus.query("pando_cluster_available == 1"), "no report")
+            # A counter can only be seen to grow after its first scrape.
+            scraped = self.prometheus.query("up == 1")
+            expect(len(scraped) == len([*SERVERS, MOUNT, GATEWAY]), scraped)
             firing = self.prometheus.firing()
             expect(not firing, firing)
 
@@ -186,7 +189,7 @@ def test_crash_that_loses_staged_bytes(watched):
             segment.unlink()
     watched.mount.crash()
     watched.expect_firing("PandoMountCrashed", "PandoStagedBytesLost")
-    watched.pando.program.refusal("missed segments", "flush", "--this-mount", watched.mount.point)
+    watched.pando.program.refusal("are missing", "flush", "--this-mount", watched.mount.point)
     (watched.mount.point / "staged/lost").unlink()
     harness.wait_until("the report", lambda: not watched.pando.ask("status")["staged"])
     watched.mount.stop()

@@ -24,7 +24,7 @@ pub struct FlushArgs {
     #[arg(long, alias = "time-max", value_name = "TIME", value_parser = time::parse_limit)]
     #[arg(default_value = "1h", env = "PANDO_FLUSH_TIMEOUT")]
     timeout: Duration,
-    /// Look at no file, but wait for all that the mount of PATH has staged so far
+    /// Wait for all bytes that the mount of PATH has staged so far, without listing any files
     #[arg(long, env = "PANDO_FLUSH_THIS_MOUNT")]
     this_mount: bool,
     #[command(flatten)]
@@ -56,7 +56,7 @@ fn wait_for_mount(path: &Path, timeout: Duration) -> anyhow::Result<Duration> {
     loop {
         ensure!(
             figure(&sample, "staging_lost_segments_total") == 0.0,
-            "this mount has missed segments on its staging disk; without --this-mount, `pando flush` names the files \
+            "segments are missing or damaged on the staging disk; without --this-mount, `pando flush` names the files \
              that have lost bytes, and `pando mount --replace` ends this error"
         );
         if figure(&sample, "staging_oldest_seconds") <= waited.as_secs_f64() {

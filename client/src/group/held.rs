@@ -28,7 +28,7 @@ use super::blocks::{self, PieceBlocks, mask};
 use super::flights::NoBlocks;
 use crate::cache::local::is_shortage;
 
-/// Fewer blocks are read into a buffer: that takes one turn of a thread, and sendfile(2) takes two.
+/// Fewer blocks are copied through a buffer. That needs one blocking task; sendfile(2) needs two.
 const SENDFILE_BLOCKS_MIN: usize = 5;
 
 pub(crate) struct HeldPieces {

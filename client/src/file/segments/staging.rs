@@ -105,7 +105,7 @@ struct DiskIndex {
     sessions_in_doubt: HashSet<SessionId>,
     /// The segments that are gone. They are counted until the servers know of their sessions.
     missing: u64,
-    /// All that this process has missed.
+    /// All segments that this process has found missing or damaged.
     missing_total: u64,
     /// The staged segments that are complete.
     completed: u64,

@@ -185,7 +185,7 @@ impl StagingArea {
         } else if !was_left {
             return Err(error);
         }
-        // A partner has uploaded it, or a worker that died while it took the mount over.
+        // The store may have it: from a partner, or from a worker that died during its take-over.
         self.store.stored_length(id).await?;
         self.delete(id).await;
         Ok(())

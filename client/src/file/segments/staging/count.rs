@@ -31,7 +31,7 @@ impl SegmentCount {
         (Arc::new(SegmentCount { file: file.map(Mutex::new), latest: AtomicU64::new(left.unwrap_or(0)) }), left)
     }
 
-    /// The order of the calls counts, not that in which their results are awaited.
+    /// The last call wins, in whatever order the results are awaited.
     pub fn save(self: &Arc<Self>, segments: u64) -> impl Future<Output = ()> + use<> {
         let is_changed = self.latest.swap(segments, SeqCst) != segments;
         let count = self.clone();
