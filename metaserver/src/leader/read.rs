@@ -16,8 +16,14 @@ use pando_types::{Attr, Extent, FileKind, FsError, InodeId, SlotId};
 use super::Leader;
 
 impl Leader {
-    /// Answers a query about an inode of this shard.
-    pub async fn read_live(&self, caller: &Caller, inode: InodeId, query: &Query) -> Result<Response, FsError> {
+    /// Answers a query about an inode of this shard. `turn` is the last wait before the work.
+    pub async fn read_live<F: Future<Output = Result<(), FsError>>>(
+        &self,
+        caller: &Caller,
+        inode: InodeId,
+        query: &Query,
+        turn: impl Fn() -> F,
+    ) -> Result<Response, FsError> {
         debug_assert!(!matches!(query, Query::ReadCopies(_)), "live copies are read under their leases");
         // The directory of a locked fragment may have taken its names already.
         let is_merging = |locks: &IntentLocks| {
@@ -35,7 +41,7 @@ impl Leader {
         let read = |view: &AnyView<'_>, slots: &Slots| {
             run_query(view, slots, inode, query, |directory| read::refuse_delegated(view, directory, caller))
         };
-        self.read_slot(inode.slot(), is_locked, read).await
+        self.read_slot_in_turn(inode.slot(), is_locked, read, turn).await
     }
 
     /// Reads from a slot of this shard, and recalls each delegation that `read` reports.
@@ -45,8 +51,18 @@ impl Leader {
         is_locked: impl Fn(&IntentLocks) -> bool,
         read: impl Fn(&AnyView<'_>, &Slots) -> Result<T, ReadError>,
     ) -> Result<T, FsError> {
+        self.read_slot_in_turn(slot, is_locked, read, || std::future::ready(Ok(()))).await
+    }
+
+    async fn read_slot_in_turn<T, F: Future<Output = Result<(), FsError>>>(
+        &self,
+        slot: SlotId,
+        is_locked: impl Fn(&IntentLocks) -> bool,
+        read: impl Fn(&AnyView<'_>, &Slots) -> Result<T, ReadError>,
+        turn: impl Fn() -> F,
+    ) -> Result<T, FsError> {
         loop {
-            match self.replica.read_slot(slot, &is_locked, &read).await? {
+            match self.replica.read_slot_in_turn(slot, &is_locked, &read, &turn).await? {
                 Err(ReadError::Held { directory, holder }) => self.recall_delegation(directory, holder).await?,
                 result => return result.map_err(|e| self.replica.read_error(e)),
             }

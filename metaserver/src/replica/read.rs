@@ -43,8 +43,22 @@ impl Replica {
         is_locked: &impl Fn(&IntentLocks) -> bool,
         read: &impl Fn(&AnyView<'_>, &Slots) -> Result<T, ReadError>,
     ) -> Result<Result<T, ReadError>, FsError> {
+        self.read_slot_in_turn(slot, is_locked, read, &|| std::future::ready(Ok(()))).await
+    }
+
+    /// Like [`Replica::read_slot`], but also waits for a turn. That comes after the fence, because
+    /// all reads that wait for one fence become ready at once.
+    pub(crate) async fn read_slot_in_turn<T, F: Future<Output = Result<(), FsError>>>(
+        &self,
+        slot: SlotId,
+        is_locked: &impl Fn(&IntentLocks) -> bool,
+        read: &impl Fn(&AnyView<'_>, &Slots) -> Result<T, ReadError>,
+        turn: &impl Fn() -> F,
+    ) -> Result<Result<T, ReadError>, FsError> {
+        let images = self.summary.borrow().images;
         loop {
             self.fence().await?;
+            turn().await?;
             // Check before taking the view, so that the view contains the result of a released
             // lock.
             if !is_locked(&self.summary().locks) {
@@ -57,8 +71,12 @@ impl Replica {
         let view = self.kv.view();
         // Check after taking the view, so that a slot that was split off by then is not read.
         let summary = self.summary();
-        if !summary.slots.has(slot) {
+        // Since the fence, this replica may have become a follower, whose state an image erases.
+        if !summary.slots.has(slot) || summary.images != images || !self.group.is_working() {
             return Err(FsError::unavailable("these files are moving to another shard"));
+        }
+        if summary.frozen.is_some() {
+            return Err(super::propose::frozen());
         }
         Ok(read(&view, &summary.slots))
     }

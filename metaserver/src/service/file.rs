@@ -41,8 +41,7 @@ pub(super) async fn read_inode(
         if read.is_for_any_replica() {
             return Box::pin(any_replica::read(node, &leader, caller, &read)).await;
         }
-        node.long_reads.wait(&read.query).await?;
-        leader.read_live(caller, read.inode, &read.query).await
+        leader.read_live(caller, read.inode, &read.query, || node.long_reads.wait(&read.query)).await
     });
     let answer = match &turn {
         Some(turn) => turn.measure(answer).await?,

@@ -148,7 +148,7 @@ fn mounts_find_the_successor_of_a_silent_leader_before_it_waits_for_them() {
 
 #[test]
 fn ten_seconds_of_overload_lose_no_lease() {
-    run_seeds("mounts/overload", 1);
+    run_seeds("mounts/overload", 4);
 }
 
 #[test]
