@@ -1,4 +1,4 @@
-"""`./dev package`: packs PANDO_BIN, and prints the paths of the .deb, the tarball and the wheel."""
+"""`./dev package`: packs PANDO_BIN, and prints the path of each package."""
 
 import argparse
 import os
@@ -10,6 +10,7 @@ from pathlib import Path
 
 from . import backend, contents
 from .contents import write
+from .image import chart, image
 from .shell import output
 from .wheel import LIBRARY, wheel_of_library
 
@@ -63,13 +64,23 @@ def tarball(program: Path, version: str, level: int, scratch: Path) -> Path:
 
 
 def main() -> None:
+    makers = {
+        "deb": deb,
+        "tarball": tarball,
+        "wheel": wheel_of_library,
+        "image": image,
+        "chart": chart,
+    }
     parser = argparse.ArgumentParser(
         prog="./dev package",
-        description="Makes a .deb, a tarball and a wheel of the release build, or of PANDO_BIN.",
+        description="Makes a .deb, a tarball, a wheel, a container image and a Helm chart of the "
+        "release build, or of PANDO_BIN.",
     )
     usage = "where to put them (default: packages in the cache folder)"
     parser.add_argument("folder", nargs="?", type=Path, metavar="DIR", help=usage)
     parser.add_argument("--fast", action="store_true", help="compress less")
+    usage = "make only this package; may be repeated"
+    parser.add_argument("--only", action="append", choices=list(makers), help=usage)
     # `./dev package` gives this with the release build. PANDO_BIN has its module beside it.
     parser.add_argument("--build-module", action="store_true", help=argparse.SUPPRESS)
     args = parser.parse_args()
@@ -83,10 +94,12 @@ def main() -> None:
     folder.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="pando-package-") as scratch:
         library = program.with_name(LIBRARY)
-        if args.build_module:
+        kinds = dict.fromkeys(args.only or makers)
+        if args.build_module and "wheel" in kinds:
             library = backend.build_library(WHEEL_GLIBC, Path(scratch))
-        for make, built in ((deb, program), (tarball, program), (wheel_of_library, library)):
-            made = make(built, version, 1 if args.fast else 6, Path(scratch))
+        for kind in kinds:
+            built = library if kind == "wheel" else program
+            made = makers[kind](built, version, 1 if args.fast else 6, Path(scratch))
             print(shutil.move(made, folder / made.name))
 
 

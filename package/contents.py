@@ -73,11 +73,16 @@ def add_man_pages(folder: Path, program: Path) -> None:
 
 
 def add_documents(folder: Path) -> None:
-    patterns = ("LICENSE", "*.md", "docs/**/*.*", "tests/compat/README.md")
+    patterns = ("*.md", "docs/**/*.*", "tests/compat/README.md")
     for page in (page for pattern in patterns for page in CHECKOUT.glob(pattern)):
         copy = folder / page.relative_to(CHECKOUT)
         copy.parent.mkdir(parents=True, exist_ok=True)
         shutil.copyfile(page, copy)
+    add_licenses(folder)
+
+
+def add_licenses(folder: Path) -> None:
+    write(folder / "LICENSE", (CHECKOUT / "LICENSE").read_text())
     write(folder / "copyright", (FILES / "copyright").read_text())
     write(folder / "LICENSES-dependencies.txt", licenses.third_party())
     write(folder / "LICENSES-rust.html", licenses.standard_library())

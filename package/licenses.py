@@ -11,6 +11,7 @@ from typing import Any
 from .shell import CHECKOUT, output
 
 APACHE = CHECKOUT / "LICENSE"
+UPLOT = CHECKOUT / "front-ends/dashboard/vendor/uPlot.LICENSE"
 LICENSE_FILE = re.compile(r"((un)?licen[cs]e|copying|copyright|notice)(?!.*\.rs$)", re.IGNORECASE)
 # These crates also ship code that is not compiled, or offer the GPL as an alternative. Only the
 # files named here apply. For a header file, only its licence comment is used.
@@ -32,6 +33,7 @@ BUNDLED = {
 }
 # These crates declare the MIT licence and ship no text. Their author ships it in another crate.
 TEXT_ELSEWHERE = dict.fromkeys(["base64-simd", "hex-simd", "vsimd"], "outref")
+TEXT_ELSEWHERE["tonic-prost"] = "tonic"
 
 
 def dependencies(top: str = "pando") -> list[dict[str, Any]]:
@@ -87,6 +89,8 @@ def third_party(top: str = "pando") -> str:
     for crate in dependencies(top):
         for name, text in texts(crate).items():
             covered[text].append(f"{crate['name']} {crate['version']} ({crate['license']}): {name}")
+    if top == "pando":
+        covered[UPLOT.read_text()].append("uPlot, in the dashboard (MIT)")
     rule = "=" * 80
     return "\n".join("\n".join([rule, *names, rule, "", text]) for text, names in covered.items())
 

@@ -72,7 +72,7 @@ def cargo_that_links(tmp_path, monkeypatch):
 @pytest.mark.usefixtures("cargo_that_links")
 def test_package_of_the_release_build_has_a_wheel_for_an_old_glibc(tmp_path):
     made = output(sys.executable, "-Bm", "package", "--fast", "--build-module", tmp_path)
-    assert "-cp310-abi3-manylinux_2_28_" in made.splitlines()[-1]
+    assert "-cp310-abi3-manylinux_2_28_" in made.splitlines()[2]
 
 
 @pytest.mark.usefixtures("cargo_that_links")

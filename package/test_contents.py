@@ -1,6 +1,8 @@
 """Packs PANDO_BIN and checks the contents. `./dev test package-install` installs them."""
 
 import gzip
+import hashlib
+import json
 import re
 import sys
 import tarfile
@@ -25,7 +27,7 @@ class Contents(unittest.TestCase):
         # Neither the builder's umask nor its settings may show in the packages.
         builder = ["sh", "-c", 'umask 077; PANDO_TLS=/of/the/builder exec "$@"', "sh"]
         made = output(*builder, sys.executable, "-Bm", "package", "--fast", scratch)
-        cls.deb, cls.tarball, _ = made.splitlines()
+        cls.deb, cls.tarball, _, cls.image, cls.chart = made.splitlines()
         output("dpkg-deb", "--raw-extract", cls.deb, scratch / "deb")
         output("tar", "-xf", cls.tarball, "-C", scratch)
         cls.roots = {"usr": scratch / "deb", "usr/local": Path(cls.tarball.removesuffix(".tar.gz"))}
@@ -94,6 +96,7 @@ class Contents(unittest.TestCase):
         self.assertIn("rocksdb", dict(crates))
         wanted = [f"\n{name} {version} (" for name, version in crates]
         wanted += ["The LevelDB Authors", "LZ4 Library", "For Zstandard", "xxHash", "BoringSSL"]
+        wanted.append("uPlot")
         for prefix, root in self.roots.items():
             text = (root / prefix / "share/doc/pando/LICENSES-dependencies.txt").read_text()
             self.assertEqual([words for words in wanted if words not in text], [])
@@ -111,3 +114,39 @@ class Contents(unittest.TestCase):
         with tarfile.open(self.tarball) as archive:
             found = {(entry.uid, entry.gid, entry.mode) for entry in archive if not entry.issym()}
         self.assertEqual(found, {(0, 0, 0o644), (0, 0, 0o755)})
+
+    def test_image_is_consistent_and_has_all_that_its_program_needs(self):
+        def blob(entry):
+            content = archive.extractfile("blobs/" + entry["digest"].replace(":", "/")).read()
+            self.assertEqual(f"sha256:{hashlib.sha256(content).hexdigest()}", entry["digest"])
+            self.assertEqual(len(content), entry["size"])
+            return content
+
+        root = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        with tarfile.open(self.image) as archive:
+            (entry,) = json.load(archive.extractfile("index.json"))["manifests"]
+            manifest = json.loads(blob(entry))
+            config = json.loads(blob(manifest["config"]))
+            (root / "layer").write_bytes(blob(manifest["layers"][0]))
+        with tarfile.open(root / "layer") as layer:
+            self.assertEqual({(entry.uid, entry.mtime) for entry in layer}, {(0, 0)})
+        output("tar", "-xf", root / "layer", "-C", root)
+        # `pando --version` links all libraries, in a root that has nothing else.
+        version = output(
+            "unshare",
+            "--map-root-user",
+            f"--root={root}",
+            *config["config"]["Entrypoint"],
+            "--version",
+        )
+        self.assertEqual(
+            version.split()[1], entry["annotations"]["org.opencontainers.image.ref.name"]
+        )
+        self.assertIn("BEGIN CERTIFICATE", (root / "etc/ssl/certs/ca-certificates.crt").read_text())
+        for package in ("busybox", "libc6", "pando"):
+            self.assertTrue((root / "usr/share/doc" / package / "copyright").is_file(), package)
+
+    def test_chart_is_packed_with_its_templates(self):
+        with tarfile.open(self.chart) as archive:
+            wanted = {"pando/Chart.yaml", "pando/values.yaml", "pando/templates/servers.yaml"}
+            self.assertLessEqual(wanted, set(archive.getnames()))

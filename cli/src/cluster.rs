@@ -4,7 +4,7 @@
 //! stopped before the verb ends. The address that a killed server left behind is ignored if a
 //! server of another cluster has taken its port.
 
-mod advice;
+pub mod advice;
 pub mod drain;
 pub mod location;
 pub mod lost_staging;
@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use anyhow::{anyhow, bail};
 use pando_client::report::{self, FullReport, ReportError};
-use pando_client::{FsError, Meta, Pool, RetryPolicy};
+use pando_client::{FsError, Meta, Pool, RetryPolicy, Tls};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
@@ -104,6 +104,23 @@ impl ClusterArgs {
         Ok(self.must_reach().await?.address)
     }
 
+    /// Asks no node, so the cluster need not run.
+    pub fn addresses_and_certificates(&self) -> anyhow::Result<(String, Option<Tls>)> {
+        let addresses = match self.meta()? {
+            Some(meta) => resolve(meta)?,
+            None => self.data()?.address()?.ok_or(anyhow!(advice::no_cluster_named(&self.data()?)))?.server,
+        };
+        Ok((addresses, self.read_certificates()?))
+    }
+
+    /// Those of the flag, or else of the mount that META names.
+    fn read_certificates(&self) -> anyhow::Result<Option<Tls>> {
+        match self.meta()?.filter(|meta| servers(meta).is_none()) {
+            Some(path) => mount_relay::certificates_for(Path::new(path), &self.certificates).read(),
+            None => self.certificates.read(),
+        }
+    }
+
     pub fn certificates(&self) -> &TlsFlag {
         &self.certificates
     }
@@ -175,11 +192,7 @@ impl ClusterArgs {
                 (address.server, Some(address.cluster))
             }
         };
-        let certificates = match self.meta()?.filter(|meta| servers(meta).is_none()) {
-            Some(path) => mount_relay::certificates_for(Path::new(path), &self.certificates),
-            None => self.certificates.clone(),
-        };
-        let pool = Pool::new().with_tls(certificates.read()?);
+        let pool = Pool::new().with_tls(self.read_certificates()?);
         match (report::ask_full(&pool, &address).await, cluster) {
             (Err(ReportError::Unreachable(reasons)), _) => {
                 Err(ReportError::Unreachable(advice::merge_repeats(&reasons)).into())

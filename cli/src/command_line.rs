@@ -49,9 +49,12 @@ enum Verb {
     VirtioDevice(verbs::virtio::VirtioDeviceArgs),
     #[cfg(feature = "mount")]
     Cache(verbs::cache::CacheArgs),
+    #[cfg(feature = "mount")]
+    Csi(verbs::csi::CsiArgs),
     S3(verbs::s3::S3Args),
     Status(verbs::status::StatusArgs),
     Top(verbs::top::TopArgs),
+    Dashboard(verbs::dashboard::DashboardArgs),
     Snapshot(verbs::snapshot::SnapshotArgs),
     Clone(verbs::clone::CloneArgs),
     Import(verbs::import::ImportArgs),
@@ -111,9 +114,12 @@ pub fn run(cli: &Cli) -> anyhow::Result<ExitCode> {
         Verb::VirtioDevice(args) => verbs::virtio::run_device(args),
         #[cfg(feature = "mount")]
         Verb::Cache(args) => verbs::cache::run(args, cli.json),
+        #[cfg(feature = "mount")]
+        Verb::Csi(args) => verbs::csi::run(args, cli.json),
         Verb::S3(args) => block_on(verbs::s3::run(args, cli.json)),
         Verb::Status(args) => block_on(verbs::status::run(args, cli.json)),
         Verb::Top(args) => verbs::top::run(args, cli.json),
+        Verb::Dashboard(args) => block_on(verbs::dashboard::run(args, cli.json)),
         Verb::Snapshot(args) => verbs::snapshot::run(args, cli.json),
         Verb::Clone(args) => block_on(verbs::clone::run(args, cli.json)),
         Verb::Import(args) => verbs::import::run(args, cli.json),

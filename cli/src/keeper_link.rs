@@ -21,6 +21,8 @@ pub const DESCRIPTOR_VARIABLE: &str = "PANDO_KEEPER_FD";
 pub static KEEPER: OnceLock<MessageChannel> = OnceLock::new();
 /// Set while this process is a successor that does not serve yet.
 pub static IS_TAKING_OVER: AtomicBool = AtomicBool::new(false);
+/// Set if this process is a worker of a supervised keeper, which has sent it with its first order.
+pub static MOUNT_LOCK: OnceLock<File> = OnceLock::new();
 
 /// From the keeper to a worker.
 #[derive(Serialize, Deserialize)]
@@ -77,7 +79,8 @@ pub fn report(report: &WorkerReport, files: &[&File]) {
 /// Leaves the error of a successor to the keeper. Returns false in any other process.
 pub fn report_failed_start(error: impl FnOnce() -> String) -> bool {
     let is_taking_over = IS_TAKING_OVER.load(Ordering::Relaxed);
-    if is_taking_over {
+    // A supervised keeper passes the error of a first worker on to the kubelet.
+    if is_taking_over || MOUNT_LOCK.get().is_some() {
         report(&WorkerReport::FailedToStart(error()), &[]);
     }
     is_taking_over

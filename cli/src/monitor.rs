@@ -10,6 +10,8 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{anyhow, ensure};
 use futures::future::{BoxFuture, try_join_all};
+use hyper::header::{ALLOW, CONTENT_TYPE};
+use hyper::{Method, Request, Response, StatusCode};
 use pando_client::FsError;
 use pando_metrics::{Page, STORE};
 use tokio::net::TcpListener;
@@ -17,8 +19,9 @@ use tokio::task::JoinSet;
 
 use crate::output::time;
 
-mod http;
+pub mod http;
 
+const PLAIN: &str = "text/plain; charset=utf-8";
 const SLOW_OPERATION_DEFAULT: Duration = Duration::from_secs(1);
 /// The default timeout of a Kubernetes probe is one second.
 const READY_TIMEOUT: Duration = Duration::from_millis(800);
@@ -122,7 +125,8 @@ impl Monitor {
             let listener = TcpListener::bind(&resolve(address, args.http_allow_remote)?[..]).await;
             let listener =
                 listener.map_err(|e| anyhow!("cannot serve HTTP at {address} ({e}); give --http another address"))?;
-            serving.spawn(http::serve(listener, process.clone()));
+            let process = process.clone();
+            serving.spawn(http::serve(listener, move |request| answer(request, process.clone())));
         }
         Ok(Monitor { process, parts: Vec::new(), _serving: serving })
     }
@@ -147,6 +151,22 @@ fn resolve(address: &str, allow_remote: bool) -> anyhow::Result<Vec<SocketAddr>>
         "other machines can reach --http {address}, which has no TLS; use 127.0.0.1, or add --http-allow-remote"
     );
     Ok(found)
+}
+
+async fn answer(request: Request<()>, process: Arc<MonitoredProcess>) -> hyper::http::Result<Response<String>> {
+    let (status, kind, body) = match request.uri().path() {
+        _ if ![Method::GET, Method::HEAD].contains(request.method()) => {
+            (StatusCode::METHOD_NOT_ALLOWED, PLAIN, "use GET\n".into())
+        }
+        "/metrics" => (StatusCode::OK, pando_metrics::CONTENT_TYPE, process.metrics().await),
+        "/healthz" => (StatusCode::OK, PLAIN, "ok\n".into()),
+        "/readyz" => match process.check_ready().await {
+            Ok(()) => (StatusCode::OK, PLAIN, "ready\n".into()),
+            Err(why) => (StatusCode::SERVICE_UNAVAILABLE, PLAIN, format!("not ready: {why}\n")),
+        },
+        _ => (StatusCode::NOT_FOUND, PLAIN, "valid paths are /metrics, /healthz and /readyz\n".into()),
+    };
+    Response::builder().status(status).header(CONTENT_TYPE, kind).header(ALLOW, "GET, HEAD").body(body)
 }
 
 impl MonitoredProcess {

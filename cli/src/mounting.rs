@@ -7,6 +7,7 @@ pub mod daemon;
 pub mod flags;
 pub mod fstab;
 pub mod keeper;
+pub mod node;
 pub mod processes;
 pub mod questions;
 pub mod ready;

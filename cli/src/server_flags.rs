@@ -62,6 +62,10 @@ pub struct ServerFlags {
     /// File with the token of the cluster to join, as `pando node token` prints it
     #[arg(long, value_name = "FILE", env = "PANDO_TOKEN_FILE")]
     token_file: Option<PathBuf>,
+    /// For one configuration on all nodes: the address in --join of the node that founds the
+    /// cluster, if there is none yet. A node that has lost its data then joins again by itself
+    #[arg(long, value_name = "ADDRESS", env = "PANDO_FOUNDER")]
+    founder: Option<String>,
     /// Zone of this node: replicas are spread over zones, racks and machines
     #[arg(long, value_name = "NAME", env = "PANDO_ZONE")]
     zone: Option<String>,
@@ -206,6 +210,13 @@ impl ServerFlags {
         }
         if self.token_file.is_some() {
             config.token_file.clone_from(&self.token_file);
+        }
+        if let Some(founder) = self.founder.as_deref().map(str::trim) {
+            ensure!(
+                config.join.iter().any(|address| address == founder),
+                "--founder must be one of the addresses in --join; list all first nodes there"
+            );
+            config.founder = Some(founder.into());
         }
         let labels = &mut config.labels;
         for (given, label) in [

@@ -12,6 +12,9 @@ pub mod checkpoint;
 pub mod clone;
 pub mod cluster;
 pub mod completions;
+#[cfg(feature = "mount")]
+pub mod csi;
+pub mod dashboard;
 pub mod du;
 pub mod flush;
 pub mod fsck;

@@ -16,6 +16,7 @@ mod projects;
 mod publishing;
 mod remove_tree;
 mod snapshots;
+mod summary;
 mod take_over;
 
 use std::path::Path;

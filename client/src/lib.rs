@@ -75,7 +75,7 @@ pub use pando_types::{
     Timestamp,
 };
 #[doc(hidden)]
-pub use pando_types::{backup, backup_settings};
+pub use pando_types::{backup, backup_settings, mount_summary};
 pub use recalls::Keeper;
 
 /// File locks (flock, fcntl).

@@ -29,6 +29,7 @@ pub(crate) mod clock_survey;
 pub(crate) mod disk_space;
 pub(crate) mod health;
 pub(crate) mod long_reads;
+pub(crate) mod mount_summaries;
 pub(crate) mod peers;
 pub(crate) mod poll_groups;
 pub(crate) mod project_memory;
@@ -68,6 +69,7 @@ pub(crate) struct LocalNode {
     pub qos: qos_memory::QosMemory,
     pub backup: backup_memory::BackupMemory,
     pub cache_groups: parking_lot::Mutex<Option<cache_groups::MemberLists>>,
+    pub mount_summaries: parking_lot::Mutex<mount_summaries::MountSummaries>,
 }
 
 impl LocalNode {

@@ -36,6 +36,7 @@ mod damage;
 pub mod data_dir;
 pub(crate) mod error;
 mod format_file;
+mod founder;
 pub(crate) mod join;
 mod last_map;
 mod ownership;
@@ -61,6 +62,18 @@ pub struct MetadataServer {
 }
 
 impl MetadataServer {
+    /// With [`Config::founder`], call this before [`MetadataServer::start`]. At a node's first
+    /// start it waits, without a time limit, until the node can found or join. It changes nothing.
+    pub fn await_cluster(config: Config) -> BoxFuture<'static, Result<Config, ServerError>> {
+        Box::pin(async move {
+            if config.founder.is_none() {
+                return Ok(config);
+            }
+            let pool = pool_of(&config, read_tls(&config)?);
+            founder::settle(config, &pool).await
+        })
+    }
+
     /// Starts a server; it answers when this returns. Needs a tokio runtime.
     pub fn start(config: Config) -> BoxFuture<'static, Result<MetadataServer, ServerError>> {
         Box::pin(async move {
@@ -75,13 +88,15 @@ impl MetadataServer {
         let mut directory = DataDir::open(&config.data, &config.object_store, config.s3_endpoint.as_deref())?;
         if directory.is_fresh() {
             config.validate_first()?;
+            if config.founder.is_some() && config.join.is_empty() {
+                directory.set_token(founder::token(&config)?);
+            }
         }
         let reserve = Reserve::of(&config.data);
         reserve.release_if_needed();
         recovery::swap::finish(&directory)?;
         let tls = read_tls(&config)?;
-        let pool = if config.allow_remote { Pool::new() } else { Pool::new().with_trusted_users_only() };
-        let pool = Arc::new(pool.with_tls(tls.clone()));
+        let pool = Arc::new(pool_of(&config, tls.clone()));
         let service = Arc::new(Service::default());
         let rpc =
             pando_rpc::RpcServer::bind_for(config.mounts_max, &config.listen, access(&config, tls), service.clone())
@@ -199,6 +214,11 @@ fn read_tls(config: &Config) -> Result<Option<Tls>, ServerError> {
         Role::Node => Ok(Some(tls)),
         _ => Err(ServerError::NotNode { cert: files.cert.clone() }),
     }
+}
+
+fn pool_of(config: &Config, tls: Option<Tls>) -> Pool {
+    let pool = if config.allow_remote { Pool::new() } else { Pool::new().with_trusted_users_only() };
+    pool.with_tls(tls)
 }
 
 fn access(config: &Config, tls: Option<Tls>) -> Access {

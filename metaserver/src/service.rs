@@ -30,6 +30,7 @@ mod detached;
 mod file;
 mod logged;
 mod monitor;
+mod mount_summary;
 mod node_poll;
 mod peer;
 mod session;

@@ -9,8 +9,8 @@ from pathlib import Path
 from . import sandbox
 from .waiting import HarnessError
 
-# The suites take a minute or two; this ends one that hangs.
-RUN_SECONDS_MAX = 900
+# The longest suite takes ten minutes; this ends one that hangs.
+RUN_SECONDS_MAX = 1800
 
 
 def run_inside(scratch: str, program: str, *command: str) -> int:

@@ -38,6 +38,9 @@ GROUPS = {
         sse-starlette==4.0.1 starlette==1.11.2 truststore==0.10.5 typing-extensions==4.16.0
         typing-inspection==0.4.5 uvicorn==0.58.0
     """,
+    "grpc": "grpcio==1.86.1 grpcio-tools==1.86.1 protobuf==7.37.1 typing-extensions==4.16.0",
+    "playwright": "greenlet==3.5.6 playwright==1.66.1 typing-extensions==4.16.0",
+    "yaml": "pyyaml==6.0.5",
     "fsspec": "fsspec==2026.9.0",
     "zig": ZIG,
     "numpy": "numpy==2.4.6",

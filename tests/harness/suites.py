@@ -81,6 +81,12 @@ SUITES: dict[str, PythonSuite] = {
         _files("tests/alerts/test_*.py"), groups=("boto3",), wrapper="harness.isolated"
     ),
     "slurm": PythonSuite(_files("tests/slurm/test_*.py"), wrapper="harness.isolated"),
+    "csi": PythonSuite(
+        _files("tests/csi/test_*.py"), groups=("grpc", "yaml"), wrapper="harness.isolated"
+    ),
+    "dashboard": PythonSuite(
+        _files("tests/dashboard/test_*.py"), groups=("playwright",), wrapper="harness.isolated"
+    ),
     "insight": PythonSuite(_files("tests/insight/test_*.py"), groups=("mcp",), in_memory=True),
     "python": PythonSuite(
         _files("tests/python_package/test_*.py", without=_TORCH_FILES),
@@ -92,6 +98,9 @@ SUITES: dict[str, PythonSuite] = {
         _TORCH_FILES, groups=libraries.TORCH_GROUPS, needs_module=True, in_memory=True
     ),
     "guests": PythonSuite(("tests/virtio/test_guests.py",), is_default=False),
+    "kubernetes": PythonSuite(
+        _files("tests/kubernetes/test_*.py"), is_default=False, wrapper="harness.isolated"
+    ),
 }
 
 

@@ -43,11 +43,13 @@ TOPICS = [
     Topic("Snapshots, clones and trash", ["snapshot", "clone", "trash"]),
     Topic("S3", ["s3", "import"]),
     Topic("Virtual machines", ["virtio", "virtio-device"]),
+    Topic("Kubernetes", ["csi"]),
     Topic("Data Insight", ["report", "query", "insight", "ask", "mcp"]),
     Topic("Tenants, quotas and QoS", ["tenant", "quota", "qos"]),
     Topic("Certificates and sessions", ["cert", "session"]),
     Topic(
-        "Operating a cluster", ["status", "top", "node", "shard", "cluster", "backup", "fsck", "gc"]
+        "Operating a cluster",
+        ["status", "top", "dashboard", "node", "shard", "cluster", "backup", "fsck", "gc"],
     ),
     Topic("Shell support", ["completions", "man-pages"]),
 ]

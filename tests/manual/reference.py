@@ -14,6 +14,8 @@ DEVELOPER_PAGES = ("docs/reference/performance.md", "docs/internals/soak.md")
 # These have the usual variables of S3, and the variables for tests.
 OTHER_PAGES_OF_VARIABLES = ("docs/operate/object-store.md", "docs/internals/")
 COMMAND = re.compile(r"(?:^|[ (])pando ([^|;&)]*)")
+# Here `pando` is a namespace or a release. The command of `kubectl exec` follows a double dash.
+KUBERNETES_COMMAND = re.compile(r"^(?:kubectl|helm) .*?(?: -- |$)")
 
 
 def verb_of(arguments: str, program: Program) -> str:
@@ -36,7 +38,9 @@ def check_commands(page: Page, program: Program, sources: Sources) -> Iterator[s
     for code in page.code():
         # A span such as `status --check` is a command without the program's name.
         is_short_form = " --" in code and code.split()[0] in program.flags
-        for arguments in [code] if is_short_form else COMMAND.findall(code):
+        for arguments in (
+            [code] if is_short_form else COMMAND.findall(KUBERNETES_COMMAND.sub("", code))
+        ):
             verb = verb_of(arguments, program)
             if verb not in program.flags:
                 yield f"there is no verb `pando {verb}`"
@@ -83,7 +87,7 @@ def check_configuration(
     yield from compare(page, set(), variables)
 
     # `pando help config` does not print the older spellings of keys.
-    old_keys = re.findall(r'"(cache_bytes|(?:labels|tls)\.\w+)"', sources.product)
+    old_keys = re.findall(r'"(cache_bytes|(?:labels|tls)\.(?!crt)\w+)"', sources.product)
     yield from compare(page, page.column("key"), program.keys | set(old_keys))
 
     options = {span.partition("=")[0] for span in page.column("option")}

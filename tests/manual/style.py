@@ -7,7 +7,7 @@ from .page import BLOCK, Page
 
 COLUMNS_MAX = 100
 LINK_TARGET = re.compile(r"\]\([^)]*\)")
-LANGUAGES = ("sh", "toml", "fstab", "rust", "python", "text")
+LANGUAGES = ("sh", "toml", "fstab", "rust", "python", "yaml", "text")
 DIARY = re.compile(
     r"\b(20\d\d-\d\d-\d\d|(?:jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)\w* 20\d\d|now|today"
     r"|no longer|any ?more|was found|formerly|previously|currently|issue #?\d+)\b",

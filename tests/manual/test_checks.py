@@ -29,6 +29,7 @@ WRONG_TEXTS = [
     ("`./dev absent`", "no command absent"),
     ("`pando absent`", "no verb"),
     ("`pando node absent`", "no verb"),
+    ("`kubectl -n pando exec pod -- pando absent`", "no verb `pando absent`"),
     ("`status --daemon`", "no flag --daemon"),
     ("`--absent`", "no verb has the flag"),
     ("<!-- not run: why -->\n```sh\nx=$(pando gc \\\n --wait)\n```", "no flag --wait"),

@@ -50,6 +50,7 @@ SCRIPTS = {
     "upgrade": Script("OLD [NEW]: from one real program to another, under load", ("upgrade",)),
     "kernels": Script("POSIX tests on older kernels, under QEMU", ("kernels",)),
     "guests": Script("`pando virtio` with two guests, under QEMU", ("virtio",)),
+    "kubernetes": Script("the Helm chart on three real kubelets", ("kubernetes",)),
     "package-install": Script("installs and removes the packages, under QEMU", ("package-test",)),
     "s3-tests": Script("DIR: the public suite ceph/s3-tests in DIR", ("gateway", "suite")),
     "s3-clients": Script("awscli, rclone, s5cmd and others", ("gateway", "clients")),

@@ -8,13 +8,13 @@ use crate::limits::HELP_COLUMNS_MAX;
 
 /// Headings and their verbs. Other verbs appear under [`OTHER_VERBS`].
 const VERB_GROUPS: [(&str, &[&str]); 7] = [
-    ("Serving and Mounting", &["up", "server", "mount", "umount", "s3", "virtio", "cache"]),
+    ("Serving and Mounting", &["up", "server", "mount", "umount", "s3", "virtio", "cache", "csi"]),
     ("File and Training", &["checkpoint", "warm", "flush", "rm", "du", "import"]),
     ("Snapshot", &["snapshot", "clone", "trash"]),
     ("Data Insight", &["report", "query", "insight", "ask", "mcp"]),
     ("Tenant and Limit", &["tenant", "quota", "qos"]),
     ("Access", &["cert", "session"]),
-    ("Cluster", &["status", "top", "node", "shard", "cluster", "backup", "fsck", "gc"]),
+    ("Cluster", &["status", "top", "dashboard", "node", "shard", "cluster", "backup", "fsck", "gc"]),
 ];
 const OTHER_VERBS: &str = "Other";
 
@@ -31,7 +31,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ("Access", &["tls", "tenant", "root_squash", "all_squash", "no_socket", "options"]),
     ("Network", &["listen", "advertise", "allow_remote", "s3"]),
     ("Object store", &["object_store", "s3_endpoint"]),
-    ("Cluster", &["join", "token_file", "zone", "rack", "machine", "pool", "replicas", "confirm_reads"]),
+    ("Cluster", &["join", "token_file", "founder", "zone", "rack", "machine", "pool", "replicas", "confirm_reads"]),
 ];
 
 const EXAMPLES: [(&str, &[&str]); 7] = [

@@ -10,6 +10,7 @@
 pub mod control;
 pub mod launch;
 mod replacing;
+pub mod supervised;
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -75,10 +76,17 @@ enum AfterExit {
     EndKeeper,
 }
 
-struct KeptMount {
-    description: MountDescription,
-    device: File,
-    state: File,
+pub struct KeptMount {
+    pub description: MountDescription,
+    pub device: File,
+    pub state: File,
+}
+
+impl KeptMount {
+    pub fn try_clone(&self) -> std::io::Result<KeptMount> {
+        let description = self.description.clone();
+        Ok(KeptMount { description, device: self.device.try_clone()?, state: self.state.try_clone()? })
+    }
 }
 
 struct MountKeeper {
@@ -93,6 +101,10 @@ struct MountKeeper {
     unreaped: HashMap<u32, AfterExit>,
     summary: Arc<Mutex<KeeperSummary>>,
     log: Option<PathBuf>,
+    /// Each worker holds it too, so that another keeper cannot start one before this one has ended.
+    lock: Option<File>,
+    /// The mount is given up after this time without a stable worker.
+    outage_max: Option<Duration>,
     /// When the last stable worker ended.
     outage_began: Option<Instant>,
     restart_at: Option<Instant>,
@@ -131,10 +143,9 @@ async fn keep() -> anyhow::Result<ExitCode> {
             () = tokio::time::sleep(TICK), if keeper.has_deadline() => keeper.release_callers(),
         }
         keeper.check_deadlines();
-        let is_overdue = keeper.closed_at.is_some_and(|at| at.elapsed() > WORKER_STOP_TIME_MAX);
-        if is_overdue || keeper.closed_at.is_some() && keeper.unreaped.is_empty() {
+        if keeper.has_ended() {
             keeper.release_callers();
-            return keeper.result.unwrap_or_else(|| Err(anyhow!("the mount's worker does not end")));
+            return keeper.take_result();
         }
     }
 }
@@ -144,23 +155,38 @@ impl MountKeeper {
         let launch = WorkerLaunch::of_this_process()?;
         let worker = launch.start(None, &events).context("cannot start the mount's worker")?;
         worker.order(&KeeperOrder::Mount, &[]);
-        Ok(MountKeeper {
+        let unreaped = HashMap::from([(worker.pid, AfterExit::Nothing)]);
+        Ok(MountKeeper { unreaped, worker: Some(worker), ..MountKeeper::new(launch, events) })
+    }
+
+    fn new(launch: WorkerLaunch, events: mpsc::Sender<KeeperEvent>) -> MountKeeper {
+        MountKeeper {
             events,
             launch,
-            unreaped: HashMap::from([(worker.pid, AfterExit::Nothing)]),
-            worker: Some(worker),
+            unreaped: HashMap::new(),
+            worker: None,
             phase: WorkerPhase::Starting,
             mount: None,
             control: None,
             replacement: None,
             summary: Arc::default(),
             log: None,
+            lock: None,
+            outage_max: Some(scaled(WORKER_OUTAGE_MAX)),
             outage_began: None,
             restart_at: None,
             stop: None,
             closed_at: None,
             result: None,
-        })
+        }
+    }
+
+    fn has_ended(&self) -> bool {
+        self.closed_at.is_some_and(|at| self.unreaped.is_empty() || at.elapsed() > WORKER_STOP_TIME_MAX)
+    }
+
+    fn take_result(&mut self) -> anyhow::Result<ExitCode> {
+        self.result.take().unwrap_or_else(|| Err(anyhow!("the mount's worker does not end")))
     }
 
     /// Whether calls wait for a successor.
@@ -199,6 +225,8 @@ impl MountKeeper {
                     self.forward(signal);
                 }
             }
+            // A supervised worker reports any error in this way, also after it has served.
+            WorkerReport::FailedToStart(_) if self.phase == WorkerPhase::Ending => {}
             WorkerReport::FailedToStart(reason) => self.phase = WorkerPhase::FailedToStart(reason),
             WorkerReport::HandedOver => self.phase = WorkerPhase::HandedOver,
             WorkerReport::RefusedHandOver(reason) => self.fail_replacement(&reason),
@@ -281,13 +309,14 @@ impl MountKeeper {
         if !self.is_in_outage() {
             return;
         }
-        let outage_max = scaled(WORKER_OUTAGE_MAX);
         if !pando_client_fuse::is_connected(&self.kept().device) {
             self.give_up(anyhow!("the mount was unmounted while it had no worker; see its log"));
         } else if self.stop.is_some_and(|(_, at)| at.elapsed() > WORKER_STOP_TIME_MAX) {
             self.detach_mount();
             self.give_up(anyhow!("the mount was stopped while it had no worker; see its log"));
-        } else if self.outage_began.is_some_and(|at| at.elapsed() > outage_max) {
+        } else if let Some(outage_max) = self.outage_max
+            && self.outage_began.is_some_and(|at| at.elapsed() > outage_max)
+        {
             // The dead mount stays, so that no job writes into the directory below it.
             let seconds = outage_max.as_secs();
             self.give_up(anyhow!("the mount has had no stable worker for {seconds} s; see its log, and mount again"));
@@ -309,7 +338,8 @@ impl MountKeeper {
     fn start_successor(&self, launch: &WorkerLaunch, must_check: bool) -> std::io::Result<WorkerProcess> {
         let mount = self.kept().description.clone();
         let worker = launch.start(Some(Path::new(&mount.point)), &self.events)?;
-        worker.order(&KeeperOrder::Prepare { mount, log: self.log.clone().map(Into::into), must_check }, &[]);
+        let order = KeeperOrder::Prepare { mount, log: self.log.clone().map(Into::into), must_check };
+        worker.order(&order, &Vec::from_iter(&self.lock));
         Ok(worker)
     }
 

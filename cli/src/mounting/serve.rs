@@ -34,6 +34,8 @@ use crate::{log, output, systemd};
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(20);
 /// Grace period for processes with open files. Service managers may kill after about 10 s.
 const UNMOUNT_TIME_MAX: Duration = Duration::from_secs(4);
+/// The client itself learns of an eviction only within seconds.
+const SHUT_OUT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How a mount reaches its cluster.
 pub struct MountSource {
@@ -237,6 +239,8 @@ impl MountRun<'_> {
             tokio::select! {
                 () = stop.wait() => Ok(()),
                 () = worker::hand_over_on_order(mounted) => Ok(()),
+                () = client.send_summaries() => Ok(()),
+                error = shut_out(client), if keeper_link::MOUNT_LOCK.get().is_some() => Err(error),
                 ended = mounted.wait() => ended.map_err(|e| anyhow!("the mount failed ({e}); start it again")),
             }
         };
@@ -254,9 +258,20 @@ impl MountRun<'_> {
     }
 }
 
+/// The mount of a Kubernetes node ends then. It would otherwise be given to new pods too.
+async fn shut_out(client: &Client) -> anyhow::Error {
+    while !client.meta().is_shut_out() {
+        tokio::time::sleep(SHUT_OUT_INTERVAL).await;
+    }
+    anyhow!("the cluster refuses this mount for good, so it ends; delete the pods that use its volumes")
+}
+
 fn announce(flags: &MountFlags, ready: &ReadyMessage) -> anyhow::Result<()> {
     log::serving();
-    output::print(ready.as_json, &ready.json, &ready.text)?;
+    // Nobody should follow the advice to unmount the mount of a Kubernetes node.
+    if keeper_link::MOUNT_LOCK.get().is_none() {
+        output::print(ready.as_json, &ready.json, &ready.text)?;
+    }
     systemd::ready();
     if flags.daemon {
         daemon::detach(&ready.log)?;

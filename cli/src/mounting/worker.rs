@@ -20,7 +20,7 @@ use tokio::sync::mpsc;
 
 use crate::keeper_link::channel::MessageChannel;
 use crate::keeper_link::{
-    self, DESCRIPTOR_VARIABLE, IS_TAKING_OVER, KEEPER, KeeperOrder, MountDescription, WorkerReport,
+    self, DESCRIPTOR_VARIABLE, IS_TAKING_OVER, KEEPER, KeeperOrder, MOUNT_LOCK, MountDescription, WorkerReport,
 };
 use crate::mounting::flags::MountFlags;
 use crate::mounting::target::MountTarget;
@@ -83,7 +83,11 @@ pub fn begin(mountpoint: &Path, settings: &FixedSettings) -> anyhow::Result<(Mou
     connect().with_context(|| format!("{DESCRIPTOR_VARIABLE} is for Pando's own use; unset it"))?;
     // The process is named after the descriptor of its program so far.
     nix::sys::prctl::set_name(c"pando").ok();
-    let (KeeperOrder::Prepare { mount, log, must_check }, _) = next_order()? else {
+    let (order, mut files) = next_order()?;
+    if let Some(lock) = files.pop() {
+        MOUNT_LOCK.get_or_init(|| lock);
+    }
+    let KeeperOrder::Prepare { mount, log, must_check } = order else {
         return Ok((MountTarget::check(mountpoint)?, None));
     };
     IS_TAKING_OVER.store(true, Ordering::Relaxed);

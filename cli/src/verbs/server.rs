@@ -44,6 +44,11 @@ pub async fn run(args: &ServerArgs, command: clap::Command, as_json: bool) -> an
     let data = DataDirectory::at(Some(&config.data))?;
     let mut monitor = Monitor::start(&args.monitor).await?;
     crate::tls::announce_expiry(config.tls.as_ref().map(Tls::read).transpose()?);
+    let config = tokio::select! {
+        biased;
+        config = MetadataServer::await_cluster(config) => config?,
+        () = stop.wait() => return Ok(ExitCode::SUCCESS),
+    };
     let server = MetadataServer::start(config).await?;
     monitor.add(server.service());
     monitor.started();

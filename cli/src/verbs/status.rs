@@ -78,7 +78,7 @@ fn health(report: &FullReport) -> &'static str {
     }
 }
 
-fn as_value(address: &str, report: &FullReport) -> Value {
+pub(super) fn as_value(address: &str, report: &FullReport) -> Value {
     let (root, figures) = (report.root.as_ref(), report.is_complete().then_some(report.figures));
     let mount = |(release, count): (&Release, &u64)| json!({ "version": release.to_string(), "count": count });
     let mounts = root.map(|_| report.client_releases.iter().map(mount));

@@ -17,7 +17,7 @@ use crate::output::{self, size, time};
 use crate::runtime::block_on;
 use crate::tls::TlsFlag;
 
-mod cluster;
+pub(super) mod cluster;
 
 /// Show the activity of a mount or a cluster; refreshes continuously on a terminal
 #[derive(Debug, clap::Args)]

@@ -91,6 +91,11 @@ async fn start_and_serve(
     let mut monitor = Monitor::start(&args.monitor).await?;
     let first_start = data.prepare(config.object_store == ServerFlags::local_store(data)?)?;
     let tls = config.tls.as_ref().map(Tls::read).transpose()?;
+    let config = tokio::select! {
+        biased;
+        config = MetadataServer::await_cluster(config) => config?,
+        () = stop.wait() => return Ok(()),
+    };
     let server = MetadataServer::start(config).await?;
     drop(first_start);
     monitor.add(server.service());

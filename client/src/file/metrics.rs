@@ -42,6 +42,15 @@ impl Files {
     }
 
     /// See [`crate::Client::add_metrics`].
+    pub(crate) fn read_and_written_bytes(&self) -> (u64, u64) {
+        let traffic = &self.segments.traffic;
+        (traffic.read.load(Ordering::Relaxed), traffic.written.load(Ordering::Relaxed))
+    }
+
+    pub(crate) fn staged_bytes(&self) -> u64 {
+        self.segments.staging_bytes()
+    }
+
     pub(crate) fn add_metrics(&self, page: &mut Page, inodes: usize) {
         let (host, limit) = (*self.lock_signals(), self.budget.limit());
         let ((used, peak), group) = (self.budget.usage(), host.group.unwrap_or_default());

@@ -19,6 +19,7 @@ mod file_locks;
 mod fragments;
 mod keys;
 mod leases;
+mod mount_summary;
 mod paths;
 mod placement;
 mod projects;

@@ -77,6 +77,7 @@ fn is_background(request: &Request) -> bool {
                 | FileRequest::PollRecalls(_)
                 | FileRequest::TakeBandwidth(_)
                 | FileRequest::PollCacheGroup(_)
+                | FileRequest::SendMountSummary(_)
                 | FileRequest::CloseSession(_)
         )
     )

@@ -67,6 +67,7 @@ impl Drop for Operation {
         let total = self.began.elapsed();
         let own = total.saturating_sub(self.waited[Wait::FileLock as usize]);
         self.timings.add(self.kind, own);
+        self.timings.add_waits(&self.waited);
         slow_log::report(own, || self.describe(total));
     }
 }

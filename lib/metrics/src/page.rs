@@ -76,7 +76,7 @@ impl Page {
     }
 
     pub(crate) fn timings(&mut self, name: &str, help: &str, timings: &Timings) {
-        self.0.register(name, help, timings.0.clone());
+        self.0.register(name, help, timings.histograms.clone());
     }
 
     /// The text that Prometheus reads.

@@ -6,6 +6,7 @@ use pando_types::request::{Query, Request};
 use std::sync::LazyLock;
 
 use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::gauge::Gauge;
 
 use crate::page::Page;
 use crate::timings::Timings;
@@ -28,6 +29,8 @@ pub struct ClientSeries {
     pub metadata_retries: Counter,
     pub local_cache_hits: Counter,
     pub local_cache_misses: Counter,
+    /// The time that transfers have waited for a limit on bytes. Only a mount's summary has it.
+    pub held_back_us: Counter,
 }
 
 impl ClientSeries {
@@ -78,6 +81,10 @@ pub struct StoreSeries {
     pub calls: Timings,
     pub errors: Counter,
     pub hedges: Counter,
+    /// The tries that the store has answered, and those under way. Only a mount's summary uses
+    /// them.
+    pub answers: Counter,
+    pub running: Gauge,
 }
 
 impl StoreSeries {

@@ -1,7 +1,7 @@
 //! Tells an [`crate::Operation`] what it is waiting for.
 //!
 //! A marked future that is pending leaves a note for the operation that polls it. The note is
-//! thread-local and lives for one poll; it only ever reaches a log line.
+//! thread-local and lives for one poll; it only ever reaches a log line and sums of time.
 //! Invariant: of nested marks the innermost counts, of parallel ones the first.
 
 use std::cell::Cell;

@@ -253,7 +253,8 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
 fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     let unreadable = |source| TlsError::Unreadable { path: path.to_owned(), source };
     let file = File::open(path).map_err(unreadable)?;
-    if file.metadata().map_err(unreadable)?.mode() & 0o077 != 0 {
+    let found = file.metadata().map_err(unreadable)?;
+    if !input::is_private(found.uid(), found.mode()) {
         return Err(TlsError::Exposed { path: path.to_owned() });
     }
     let text = input::read_bytes(file, SETTINGS_FILE_BYTES_MAX).map_err(unreadable)?;

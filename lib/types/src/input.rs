@@ -33,9 +33,24 @@ pub fn is_bad_content(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::FileTooLarge | ErrorKind::InvalidData)
 }
 
+/// Whether only its owner can use a file with a secret, given its owner and mode. Root may also let
+/// a group read it: that is how Kubernetes gives a Secret to a pod's user.
+pub fn is_private(uid: u32, mode: u32) -> bool {
+    let forbidden = if uid == 0 && mode & 0o200 == 0 { 0o037 } else { 0o077 };
+    mode & forbidden == 0
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn group_may_read_only_a_read_only_secret_of_root() {
+        assert!(is_private(7, 0o600) && is_private(0, 0o400) && is_private(0, 0o440));
+        for (uid, mode) in [(7, 0o440), (0, 0o640), (0, 0o460), (0, 0o444)] {
+            assert!(!is_private(uid, mode), "{uid} {mode:o}");
+        }
+    }
 
     #[test]
     fn input_is_accepted_up_to_the_limit() {

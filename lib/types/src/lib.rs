@@ -29,6 +29,7 @@ pub mod intent;
 pub mod interim;
 pub mod level;
 pub mod limits;
+pub mod mount_summary;
 pub mod name;
 pub mod note;
 pub mod pando_attributes;

@@ -3,6 +3,7 @@
 //! Every workflow takes paths in a mount, returns its result as a value, and reports progress to a
 //! callback. The async workflows also connect to the mount's cluster. They need root, and they make
 //! blocking system calls on the mount, so do not run them on the threads that serve that mount.
+//! `space` and `volume` need no mount, but an administrator's connection.
 //!
 //! Not here: parsing arguments, printing and signals (`cli`); the tree algorithms
 //! (`pando_metaclient`).
@@ -26,7 +27,9 @@ pub mod remove;
 pub mod restore;
 pub mod schedule;
 pub mod snapshot;
+pub mod space;
 pub mod trash;
+pub mod volume;
 pub mod warm;
 
 pub use clone_watch::{CloneCounts, CloneWatch};

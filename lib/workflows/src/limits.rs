@@ -41,3 +41,11 @@ pub const KEY_BYTES_MAX: usize = 1024;
 pub const IMPORT_CLEAN_UP_TIME_MAX: Duration = Duration::from_secs(2);
 /// Most entries of one directory that a walk sorts together. They take some tens of MB.
 pub(crate) const WALK_SORTED_MAX: usize = 256 << 10;
+/// The names that one map of space reads, so that a click costs the servers about a second.
+pub const SPACE_NAMES_MAX: u64 = 200_000;
+/// The time after which a map of space is given with what it has.
+pub const SPACE_TIME_MAX: Duration = Duration::from_secs(3);
+/// The directories that a map of space lists in parallel, to hide the latency of the servers.
+pub const SPACE_PARALLEL_MAX: usize = 16;
+/// Longest name of a volume or of its snapshot, in bytes: the limit of the CSI specification.
+pub const VOLUME_NAME_BYTES_MAX: usize = 128;

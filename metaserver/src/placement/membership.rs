@@ -30,6 +30,7 @@ pub(crate) async fn join(node: &LocalNode, release: Release, join: Join) -> Resu
         return Err(refused(Errno::EINVAL, &why));
     }
     let root = node.leading_replica(ShardId(0))?;
+    remove_predecessor(node, &join).await?;
     let voters = voters(node, &join).await?;
     let mut id = NodeId(0);
     let map = change_map(node, &root, |map| {
@@ -40,6 +41,22 @@ pub(crate) async fn join(node: &LocalNode, release: Release, join: Join) -> Resu
     .await?;
     info!(node = %id, address = join.address, "a node is a member");
     Ok(Joined { node: id, mount, map, level })
+}
+
+/// Removes the member whose address a new node has, if that node may replace it.
+async fn remove_predecessor(node: &LocalNode, join: &Join) -> Result<(), FsError> {
+    if !join.may_replace || join.node.is_some() {
+        return Ok(());
+    }
+    let map = node.cluster.map()?;
+    let Some(old) = map.nodes.iter().find(|member| member.address == join.address) else { return Ok(()) };
+    // The new node answers only that it is starting. So a member that answers is another process.
+    if node.replica_statuses_of(old.id).await.is_some() {
+        return Ok(());
+    }
+    change_node(node, old.id, NodeChange::Remove).await?;
+    warn!(node = %old.id, address = join.address, "removed a node, because a new one with no data has its address");
+    Ok(())
 }
 
 /// The voters of all shards, according to the nodes that answer. They are needed, and fetched, only
@@ -167,6 +184,7 @@ mod tests {
             labels: Labels::default(),
             object_store: String::new(),
             level_max: pando_types::FeatureLevel::NEWEST,
+            may_replace: false,
         }
     }
 

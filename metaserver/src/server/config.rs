@@ -44,6 +44,9 @@ pub struct Config {
     pub join: Vec<String>,
     /// The file with the token of the cluster to join.
     pub token_file: Option<PathBuf>,
+    /// Lets all nodes have one configuration: the address of the one in `join` that may found the
+    /// cluster. A node with an empty data directory then replaces the member at its address.
+    pub founder: Option<String>,
     /// This node's fault domains: machine, rack and zone.
     pub labels: Labels,
     /// The most history records of deleted snapshots that a shard frees per second in the
@@ -88,6 +91,7 @@ impl Config {
             cache_bytes: DEFAULT_CACHE_BYTES,
             join: Vec::new(),
             token_file: None,
+            founder: None,
             labels: Labels::default(),
             trim_rate: DEFAULT_TRIM_RATE,
             mounts_max: pando_types::limits::SESSIONS_MAX,
@@ -162,6 +166,12 @@ impl Config {
         let refuse = |key, why| Err(ConfigError::Value { key, why });
         if self.object_store.is_empty() && self.join.is_empty() {
             return refuse("object_store", "is missing; name a directory (file:///DIR) or a bucket (s3://BUCKET)");
+        }
+        if self.founder.is_some() && self.object_store.is_empty() {
+            return refuse("object_store", "is missing; with `founder`, every node names the store");
+        }
+        if self.founder.is_some() && self.token_file.is_none() {
+            return refuse("token_file", "is missing; with `founder`, every node needs the same file of random text");
         }
         if !self.join.is_empty() && self.token_file.is_none() {
             return refuse("token_file", "is missing; a node joins with the token that `pando node token` prints");

@@ -39,8 +39,8 @@ const FOUNDING: &str = "FOUNDING";
 /// `pando up` keeps the data directory and the object store side by side, under these names.
 const META: &str = "meta";
 const OBJECTS: &str = "objects";
-/// The files that an interrupted first start may leave behind.
-const BEFORE_FORMAT: [&str; 4] = [LOCK, FORMAT_PART, TOKEN, FOUNDING];
+/// The files that an interrupted first start may leave behind, and the folder of a new ext4 disk.
+const BEFORE_FORMAT: [&str; 5] = [LOCK, FORMAT_PART, TOKEN, FOUNDING, "lost+found"];
 
 /// A directory that cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -177,6 +177,12 @@ impl DataDir {
     /// Gives a new directory the identity and token of a node that has joined a cluster.
     pub fn join(&mut self, identity: Identity, token: Secret) {
         (self.format, self.token, self.founding) = (Arc::new(FormatFile::new(&self.path, identity)), token, false);
+    }
+
+    /// Gives a new directory the token of the cluster that it founds.
+    pub(super) fn set_token(&mut self, token: Secret) {
+        assert!(self.is_fresh, "a cluster keeps its token");
+        self.token = token;
     }
 
     /// Whether this node founds a cluster that has no map yet. Once false, it stays false.

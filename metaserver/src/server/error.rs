@@ -21,6 +21,14 @@ pub enum ServerError {
     /// The data directory cannot be used.
     #[error(transparent)]
     DataDir(#[from] DataDirError),
+    /// The token for a new cluster is missing or too short.
+    #[error("{path} holds no usable token; {why}")]
+    WeakToken {
+        /// The file.
+        path: PathBuf,
+        /// What a token needs.
+        why: String,
+    },
     /// The object store cannot be used.
     #[error(transparent)]
     Store(#[from] SegmentError),

@@ -69,10 +69,17 @@ pub(crate) async fn join(
         .ok_or_else(|| ServerError::Join(format!("{} holds no token; `pando node token` prints it", file.display())))?;
     let (labels, object_store) = (config.labels.clone(), config.object_store.clone());
     let address = address.to_owned();
-    let request =
-        Join { token: token.clone(), node: None, address, labels, object_store, level_max: FeatureLevel::NEWEST };
+    let level_max = FeatureLevel::NEWEST;
+    let may_replace = config.founder.is_some();
+    let request = Join { token: token.clone(), node: None, address, labels, object_store, level_max, may_replace };
     let answer = ask_leader(pool, &config.join, request, JOIN_TIMEOUT).await;
-    let joined = answer.map_err(|e| ServerError::Join(e.detail))?;
+    let joined = answer.map_err(|error| match error.kind {
+        ErrorKind::Unavailable if may_replace => ServerError::Join(format!(
+            "{}; if most replicas of a shard have lost their data, use `pando cluster recover` or `pando backup restore`",
+            error.detail
+        )),
+        _ => ServerError::Join(error.detail),
+    })?;
     let MountInfo { object_store, s3_endpoint, store_moves, .. } = store.clone();
     let identity = Identity::new(joined.mount.cluster, joined.node, object_store, s3_endpoint);
     directory.join(Identity { level: joined.level, store_moves, ..identity }, token);
@@ -138,6 +145,7 @@ fn rejoin_request(node: &LocalNode, address: &str, labels: &Labels) -> Join {
         labels: labels.clone(),
         object_store: String::new(),
         level_max: cluster.level.max(),
+        may_replace: false,
     }
 }
 

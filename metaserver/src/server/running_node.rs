@@ -137,6 +137,7 @@ impl RunningNode {
                 qos: Default::default(),
                 backup: BackupMemory::new(backup_interval),
                 cache_groups: Default::default(),
+                mount_summaries: Default::default(),
             });
             if let Err(error) = join::start_replicas(&node, &membership).await {
                 if let Err(error) = node.shutdown().await {

@@ -25,7 +25,7 @@ pub(crate) fn read(path: &Path) -> io::Result<Option<Secret>> {
 /// Warns if other users have access to the file. It is not refused, since secret volumes of
 /// containers are read-only and have such modes by default.
 pub(crate) fn warn_if_exposed(path: &Path) {
-    if path.metadata().is_ok_and(|found| found.is_file() && found.mode() & 0o066 != 0) {
+    if path.metadata().is_ok_and(|found| found.is_file() && !input::is_private(found.uid(), found.mode() & 0o666)) {
         let path = path.display();
         tracing::warn!("other users can read or change the token in {path}; run: chmod 600 {path}");
     }

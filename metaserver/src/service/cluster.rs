@@ -10,7 +10,7 @@ use pando_types::request::{ClusterRequest, Collected, FsckReport, Response};
 use pando_types::{Errno, ErrorKind, FsError, ShardId};
 use tokio::sync::Semaphore;
 
-use super::{Service, answer};
+use super::{Service, answer, mount_summary};
 use crate::backup::requests as backup;
 use crate::cross_shard::{cut_off, fragments};
 use crate::node::LocalNode;
@@ -44,6 +44,7 @@ pub(super) async fn dispatch(
             answer(request, |r| shards::move_replica(node, r.shard, r.from, r.to)).await
         }
         ClusterRequest::ReadActivity(request) => answer(request, |_| qos::activity::sample_cluster(node)).await,
+        ClusterRequest::ReadMountOverview(request) => answer(request, |_| mount_summary::overview(node)).await,
         ClusterRequest::ListSessions(request) => answer(request, |_| withdraw::list_sessions(node)).await,
         ClusterRequest::EvictSession(request) => answer(request, |r| withdraw::evict(node, r.session)).await,
         ClusterRequest::SetRevoked(request) => answer(request, |r| withdraw::set_revoked(node, caller, r)).await,

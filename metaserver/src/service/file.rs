@@ -74,6 +74,9 @@ pub(super) async fn dispatch(
 
         FileRequest::TakeBandwidth(request) => answer(request, |r| bandwidth::take(node, caller.session, r)).await,
         FileRequest::PollCacheGroup(request) => Box::pin(answer(request, |r| cache_group::poll(node, caller, r))).await,
+        FileRequest::SendMountSummary(request) => {
+            answer(request, |r| std::future::ready(super::mount_summary::record(node, caller, r.summary))).await
+        }
         FileRequest::ReadRoom(request) => Box::pin(answer(request, |r| room::read(node, epoch, r))).await,
         FileRequest::FindBlocker(request) => answer(request, |r| find_blocker(node, caller, epoch, r)).await,
         FileRequest::ReadRoot(request) => answer(request, |_| std::future::ready(Ok(InodeId::ROOT))).await,

@@ -44,6 +44,7 @@ mod many_mounts;
 mod memory;
 mod monitoring;
 mod mount_limits;
+mod mount_summaries;
 mod mounting;
 mod moves;
 mod old_kernels;

@@ -206,7 +206,15 @@ impl World {
         let (labels, object_store) = (Labels::default(), String::new());
         let next = NodeId(self.nodes().len() as u64 + 1);
         let level_max = *self.program.lock().unwrap();
-        let join = Join { token: token(), node: None, address: address(next), labels, object_store, level_max };
+        let join = Join {
+            token: token(),
+            node: None,
+            address: address(next),
+            labels,
+            object_store,
+            level_max,
+            may_replace: false,
+        };
         match self.ask_leader(ShardId(0), join).await {
             Response::Joined(joined) => {
                 assert_eq!(joined.node, next);

@@ -14,7 +14,7 @@ pub struct Layer {
 pub const LAYERS: &[Layer] = &[
     Layer {
         folder: "cli",
-        imports: "client client-fuse insight metaserver metrics mount-socket s3-gateway virtio-fs workflows",
+        imports: "client client-fuse csi dashboard insight metaserver metrics mount-socket s3-gateway virtio-fs workflows",
         floors: &[
             "command_line",
             "verbs",
@@ -40,6 +40,21 @@ pub const LAYERS: &[Layer] = &[
             "record",
             "checksum config error limits",
         ],
+    },
+    Layer {
+        folder: "front-ends/csi",
+        imports: "types workflows",
+        floors: &[
+            "controller node registration",
+            "capability identity",
+            "bind grpc mount_spec operations",
+            "limits messages socket_file",
+        ],
+    },
+    Layer {
+        folder: "front-ends/dashboard",
+        imports: "",
+        floors: &["routes", "panels", "changes history", "limits source"],
     },
     Layer {
         folder: "front-ends/virtio-fs",
@@ -110,7 +125,7 @@ pub const LAYERS: &[Layer] = &[
             "extract remove restore trash",
             "clone",
             "clone_directory diff du schedule",
-            "checkpoint flush import project snapshot warm",
+            "checkpoint flush import project snapshot space volume warm",
             "mount_path",
             "error file_walk",
             "attributes clone_watch limits",
@@ -215,7 +230,11 @@ pub const LAYERS: &[Layer] = &[
         imports: "metrics types",
         floors: &["store", "error writer", "faults format", "crc"],
     },
-    Layer { folder: "lib/metrics", imports: "types", floors: &["series", "operation page", "slow_log timings wait"] },
+    Layer {
+        folder: "lib/metrics",
+        imports: "types",
+        floors: &["series", "operation page", "slow_log timings", "wait"],
+    },
     Layer { folder: "lib/tasks", imports: "", floors: &["inline_task lazy_task", "blocking", "run_queue"] },
     Layer {
         folder: "lib/types",
@@ -224,7 +243,7 @@ pub const LAYERS: &[Layer] = &[
             "request",
             "command",
             "interim",
-            "access_key cache_group caller foreign fragments holdings intent note snapshot",
+            "access_key cache_group caller foreign fragments holdings intent mount_summary note snapshot",
             "acl name project report",
             "withdrawn",
             "backup error pando_attributes status",
@@ -269,6 +288,8 @@ pub const FENCES: &[(&str, &[&str])] = &[
     ("rustls", &["insight", "rpc", "segments"]),
     ("tokio-rustls", &["rpc", "s3-gateway"]),
     ("s3s", &["s3-gateway"]),
+    ("tonic", &["csi"]),
+    ("prost", &["csi"]),
     ("prometheus-client", &["metrics"]),
     ("rcgen", &["cli", "rpc"]),
     ("clap", &["cli"]),

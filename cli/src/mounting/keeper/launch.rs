@@ -31,7 +31,7 @@ const SEARCH_PATHS: [&str; 2] = ["LD_LIBRARY_PATH", "PATH"];
 
 /// A dying process closes its descriptors in any order, and its ports within this time. Its exit
 /// may come much later.
-const CLOSE_TIME_MAX: Duration = Duration::from_millis(200);
+pub const CLOSE_TIME_MAX: Duration = Duration::from_millis(200);
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// All that a worker is started with.
@@ -62,6 +62,14 @@ impl WorkerLaunch {
             directory: std::env::current_dir().unwrap_or_default().into(),
         };
         Ok(WorkerLaunch { program: program.context("cannot open this program's own file; mount /proc")?, command })
+    }
+
+    /// This program with other arguments, which begin with the verb.
+    pub fn of_this_program(arguments: Vec<OsString>) -> anyhow::Result<WorkerLaunch> {
+        let mut launch = WorkerLaunch::of_this_process()?;
+        launch.command.arguments.truncate(1);
+        launch.command.arguments.extend(arguments);
+        Ok(launch)
     }
 
     /// `mounted` is the mount point, if the worker is a successor.

@@ -9,9 +9,9 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
-use pando_client::InodeId;
 use pando_client::limits::ACTIVITY_SAMPLE_MS;
 use pando_client::project::{Activity, ActivitySample, ClusterActivity, Project, ProjectId, Traffic, busiest};
+use pando_client::{InodeId, Meta};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
@@ -21,14 +21,14 @@ use crate::output::{self, Text, escape, size};
 /// The clients and the directories that are shown.
 const BUSIEST_SHOWN: usize = 10;
 /// The tenants and limited directories that a terminal shows; the busiest come first.
-const PROJECTS_ON_SCREEN: usize = 20;
+pub const PROJECTS_ON_SCREEN: usize = 20;
 /// Requests of a project that wait longer than this on average are worth a note.
 const NOTABLE_WAIT_US: u64 = 2000;
 /// The time for finding one path, and how many are looked up at once.
 const PATH_TIME_MAX: Duration = Duration::from_secs(5);
 const PATHS_AT_ONCE: usize = 32;
 
-type Paths = BTreeMap<InodeId, PathBuf>;
+pub type Paths = BTreeMap<InodeId, PathBuf>;
 
 pub(super) async fn run(cluster: &ClusterArgs, samples: u32, as_json: bool) -> anyhow::Result<ExitCode> {
     let connection = AdminConnection::open(cluster).await?;
@@ -46,9 +46,9 @@ async fn show(connection: &AdminConnection, samples: u32, as_json: bool) -> anyh
             report.add(connection.watch(connection.meta.activity()).await?);
         }
         let projects_max = if is_live { PROJECTS_ON_SCREEN } else { usize::MAX };
-        report.find_paths(connection, &paths, projects_max).await;
+        report.find_paths(&connection.meta, &paths, projects_max).await;
         if !is_live {
-            return output::print(as_json, &report.json(), report.text(projects_max));
+            return output::print(as_json, &report.json(projects_max), report.text(projects_max));
         }
         output::print_screen(&report.text(projects_max))?;
         paths = report.paths;
@@ -57,13 +57,13 @@ async fn show(connection: &AdminConnection, samples: u32, as_json: bool) -> anyh
 
 /// The sum of consecutive samples.
 #[derive(Default)]
-struct ActivityReport {
-    seconds: f64,
+pub struct ActivityReport {
+    pub seconds: f64,
     sample: ActivitySample,
     traffic: BTreeMap<ProjectId, Traffic>,
     /// The last sample, for its table and its silent nodes.
     last: ClusterActivity,
-    paths: Paths,
+    pub paths: Paths,
 }
 
 /// A tenant, a directory with a QoS policy, or, without `project`, all that is in neither.
@@ -88,7 +88,7 @@ impl ProjectRow<'_> {
 }
 
 impl ActivityReport {
-    fn add(&mut self, mut activity: ClusterActivity) {
+    pub fn add(&mut self, mut activity: ClusterActivity) {
         self.seconds += ACTIVITY_SAMPLE_MS as f64 / 1000.0;
         self.sample.merge(std::mem::take(&mut activity.sample));
         for (id, (before, after)) in &activity.traffic {
@@ -103,13 +103,13 @@ impl ActivityReport {
 
     /// Looks up the paths that the last screen did not have. A directory gets none if it was
     /// removed, or if a tight limit delays the answer.
-    async fn find_paths(&mut self, connection: &AdminConnection, known: &Paths, projects_max: usize) {
+    pub async fn find_paths(&mut self, meta: &Meta, known: &Paths, projects_max: usize) {
         let rows = self.projects().into_iter().take(projects_max);
         let mut wanted: Vec<InodeId> = rows.filter(|row| row.project.is_some()).map(|row| row.id.directory()).collect();
         wanted.extend(busiest(&self.sample.directories, BUSIEST_SHOWN).into_iter().map(|(directory, _)| directory));
         let find = async |directory: InodeId| match known.get(&directory) {
             Some(path) => Some((directory, path.clone())),
-            None => Some((directory, timeout(PATH_TIME_MAX, connection.meta.path_of(directory)).await.ok()?.ok()?)),
+            None => Some((directory, timeout(PATH_TIME_MAX, meta.path_of(directory)).await.ok()?.ok()?)),
         };
         let found: Vec<_> = stream::iter(wanted).map(find).buffer_unordered(PATHS_AT_ONCE).collect().await;
         self.paths = found.into_iter().flatten().collect();
@@ -187,8 +187,8 @@ impl ActivityReport {
         ]
     }
 
-    fn json(&self) -> Value {
-        let projects = self.projects().into_iter().map(|row| {
+    pub fn json(&self, projects_max: usize) -> Value {
+        let projects = self.projects().into_iter().take(projects_max).map(|row| {
             let mut value = self.directory_json(row.project.map(|_| row.id.directory()), row.activity);
             value["tenant"] = self.tenant(row.id).into();
             value["ops_limit"] = row.project.and_then(|project| project.qos.ops).into();

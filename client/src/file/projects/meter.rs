@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use pando_metrics::Wait;
+use pando_metrics::{CLIENT, Wait};
 use pando_types::ProjectId;
 use pando_types::limits::BANDWIDTH_GRANT_MS;
 use pando_types::request::{BandwidthGrant, BandwidthUse, Direction, TakeBandwidth};
@@ -122,7 +122,9 @@ impl Meter {
     /// Waits until the limits allow a transfer.
     pub(crate) async fn pay(&self, metadata: &dyn Metadata, bytes: u64) {
         if !self.try_pay(bytes) {
+            let begun = Instant::now();
             Box::pin(Wait::ByteLimit.during(self.pay_in_turn(metadata, bytes))).await;
+            CLIENT.held_back_us.inc_by(begun.elapsed().as_micros() as u64);
         }
     }
 

@@ -15,6 +15,13 @@ impl Meta {
         self.connection().root
     }
 
+    /// Whether all calls fail for good: after an eviction, a revocation, or a restore of the
+    /// cluster.
+    #[doc(hidden)]
+    pub fn is_shut_out(&self) -> bool {
+        self.connection().router.shut_out.get().is_some()
+    }
+
     /// The open sessions, the oldest first. Only for administrators.
     pub async fn sessions(&self) -> Result<Vec<SessionReport>, FsError> {
         self.calls.ask(ROOT_SLOT, ListSessions).await

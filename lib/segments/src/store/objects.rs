@@ -322,7 +322,9 @@ impl Objects {
                 None => None,
             };
             let try_began = Instant::now();
+            let running = super::metrics::RunningTry::begin();
             let tried = Wait::Store.during(self.try_hedged(operation, bytes, &one_try)).await;
+            drop(running);
             super::metrics::count_try(operation, try_began.into_std(), tried.as_ref().err());
             let failure = match tried {
                 Ok(value) => return Ok(value),

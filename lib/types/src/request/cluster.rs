@@ -17,6 +17,7 @@ use crate::backup::RestorePoint;
 use crate::comparison::Comparison;
 use crate::ids::{InodeId, NodeId, ShardId, SlotId};
 use crate::level::FeatureLevel;
+use crate::mount_summary::{MountOverview, ReadMountOverview};
 use crate::placement::PoolAdvice;
 use crate::project::{ClusterActivity, ProjectId, Recount};
 use crate::shard_map::ShardMap;
@@ -59,6 +60,7 @@ request_group! {
         ReadAdvice => Vec<PoolAdvice>,
         TakePrivateBlock => Vec<(SlotId, SlotId)>,
         ReserveShards => Option<u64>,
+        ReadMountOverview => MountOverview,
     }
 }
 

@@ -15,6 +15,7 @@ use crate::file_lock::Lock;
 use crate::foreign::ForeignObject;
 use crate::holdings::Declaration;
 use crate::ids::{InodeId, SegmentId, SessionId, ShardId};
+use crate::mount_summary::SendMountSummary;
 use crate::project::{ProjectId, ProjectReport};
 use crate::snapshot::{NamedSnapshot, Schedule};
 use crate::status::Totals;
@@ -50,6 +51,7 @@ request_group! {
         DeclareHoldings => (),
         ListSnapshotsAtHome => Vec<NamedSnapshot>,
         PollCacheGroup => MemberChanges,
+        SendMountSummary => (),
     }
 }
 

@@ -118,6 +118,9 @@ pub struct Join {
     pub object_store: String,
     /// The highest feature level that the node's program knows.
     pub level_max: FeatureLevel,
+    /// A new node takes the place of a member at its address that does not answer.
+    #[serde(with = "Since::<3>")]
+    pub may_replace: bool,
 }
 
 /// Starts a replica on the receiver. The answer is the id under which it runs.

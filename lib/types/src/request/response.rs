@@ -142,6 +142,7 @@ responses! {
     InterimChanges(Vec<crate::interim::InterimChange>),
     OverdueChanges(crate::intent::OverdueChanges),
     MemberChanges(crate::cache_group::MemberChanges),
+    MountOverview(crate::mount_summary::MountOverview),
 }
 
 impl Answer for () {

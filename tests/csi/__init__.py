@@ -1,0 +1,1 @@
+"""The volume driver without Kubernetes, by a client made from the CSI specification."""

@@ -1,0 +1,1 @@
+"""`pando dashboard` in Chromium."""
