@@ -41,6 +41,7 @@ GROUPS = {
     "grpc": "grpcio==1.86.1 grpcio-tools==1.86.1 protobuf==7.37.1 typing-extensions==4.16.0",
     "playwright": "greenlet==3.5.6 playwright==1.66.1 typing-extensions==4.16.0",
     "yaml": "pyyaml==6.0.5",
+    "formats": "gguf==0.19.0 pyarrow==27.0.0 safetensors==0.8.0",
     "fsspec": "fsspec==2026.9.0",
     "zig": ZIG,
     "numpy": "numpy==2.4.6",

@@ -54,6 +54,7 @@ _TORCH_FILES = _files(
     "tests/python_package/test_torch*.py",
     "tests/python_package/test_dcp.py",
     "tests/python_package/test_examples.py",
+    "tests/insight/test_libraries.py",
 )
 
 SUITES: dict[str, PythonSuite] = {
@@ -87,7 +88,9 @@ SUITES: dict[str, PythonSuite] = {
     "dashboard": PythonSuite(
         _files("tests/dashboard/test_*.py"), groups=("playwright",), wrapper="harness.isolated"
     ),
-    "insight": PythonSuite(_files("tests/insight/test_*.py"), groups=("mcp",), in_memory=True),
+    "insight": PythonSuite(
+        _files("tests/insight/test_*.py", without=_TORCH_FILES), groups=("mcp",), in_memory=True
+    ),
     "python": PythonSuite(
         _files("tests/python_package/test_*.py", without=_TORCH_FILES),
         groups=("fsspec", "numpy"),
@@ -95,7 +98,7 @@ SUITES: dict[str, PythonSuite] = {
         needs_module=True,
     ),
     "torch": PythonSuite(
-        _TORCH_FILES, groups=libraries.TORCH_GROUPS, needs_module=True, in_memory=True
+        _TORCH_FILES, groups=(*libraries.TORCH_GROUPS, "formats"), needs_module=True, in_memory=True
     ),
     "guests": PythonSuite(("tests/virtio/test_guests.py",), is_default=False),
     "kubernetes": PythonSuite(

@@ -321,6 +321,89 @@ class Answers(unittest.TestCase):
         harness.run("insight", "read", top)
         self.assertEqual(waste(), [(2 * MIB, "checksum")])
         self.assertEqual(waste("--verify"), [(MIB, "bytes")])
+        write(top / "unread", os.urandom(MIB))
+        settle(top)
+        self.assertEqual(waste(), [(2 * MIB, "checksum"), (MIB, "size")])
+        self.assertEqual(waste("--verify"), [(MIB, "bytes")])
+
+    def test_linked_file_counts_under_the_same_name_in_every_table(self) -> None:
+        top = self.mount / "linked"
+        for number in range(8):
+            original = write(top / f"m/{number}", bytes(1000))
+            for folder in ("a", "z/1", "z/2"):
+                (top / folder).mkdir(parents=True, exist_ok=True)
+                (top / folder / str(number)).hardlink_to(original)
+        settle(top)
+        (top / ".snap/before-links").mkdir()
+        self.assertEqual(report(top, "growth", "--from=before-links"), [])
+        for where, holders in ((self.address, {"m"}), (top, {"m"}), (top / "z", {"z/1", "z/2"})):
+            inside = "GLOB '/linked/*' "
+            by_names = (
+                f"SELECT directory, sum(bytes) FROM files WHERE is_first AND directory {inside}"
+            )
+            counted = rows(where, by_names + "GROUP BY 1")
+            self.assertEqual(sum(row[1] for row in counted), 8000)
+            self.assertLessEqual({row[0].removeprefix("/linked/") for row in counted}, holders)
+            for sql in (
+                f"SELECT directory, sum(bytes) FROM usage "
+                f"WHERE bytes AND directory {inside} GROUP BY 1",
+                f"SELECT path, bytes FROM directories WHERE bytes AND path {inside}",
+                f"SELECT path, bytes FROM directories WHERE bytes AND written_at AND path {inside}",
+            ):
+                self.assertEqual(sorted(rows(where, sql)), sorted(counted), sql)
+            one = "SELECT total(bytes * is_first) FROM files WHERE directory = '/linked/z/1'"
+            self.assertEqual(rows(where, one), [[dict(counted).get("/linked/z/1", 0)]])
+
+    def test_growth_between_snapshots_of_two_directories_has_what_both_cover(self) -> None:
+        top = self.mount / "covered"
+        write(top / "other/file", bytes(500))
+        write(top / "runs/a/file", bytes(100))
+        (top / ".snap/20261226").mkdir()
+        write(top / "runs/a/more", bytes(30))
+        (top / "runs/.snap/inner").mkdir()
+        (top / "other/.snap/apart").mkdir()
+        found = report(top, "growth", "--from=20261226", "--to=inner")
+        self.assertEqual(
+            [(row["directory"], row["growth_bytes"]) for row in found], [("/covered/runs/a", 30)]
+        )
+        saved = harness.ask("report", "growth", "--sql")["sql"]
+        self.assertEqual(len(rows(top, "\n" + saved, "--set=from=20261226")), 1)
+        refused = harness.attempt("report", "growth", top, "--from=apart", "--to=inner")
+        self.assertIn("no directory in common", refused.stderr)
+
+    def test_report_says_that_it_is_cut(self) -> None:
+        words = ("report", "largest", self.mount / "tree/wide")
+        for limit, is_cut in ((39, True), (40, False)):
+            answer = harness.ask(*words, "--limit", limit)
+            self.assertEqual((len(answer["rows"]), answer.get("is_cut", False)), (limit, is_cut))
+            for flags in ((), ("--csv",)):
+                said = harness.attempt(*words, "--limit", limit, *flags).stderr
+                self.assertEqual("more rows" in said, is_cut)
+            self.assertEqual("the first" in harness.run(*words, "--limit", limit, "--svg"), is_cut)
+
+    def test_functions_beside_those_of_sqlite(self) -> None:
+        top = self.mount / "functions"
+        for name, size in (("a1", 0), ("b22", 1000), ("c", 5000)):
+            write(top / name, bytes(size))
+        (top / "link").symlink_to("../elsewhere")
+        settle(top)
+        sql = "SELECT floor(log2(size)), name REGEXP '[0-9]{2}$' FROM files"
+        sql += " WHERE kind = 'file' ORDER BY name"
+        self.assertEqual(rows(top, sql), [[None, 0], [9, 1], [12, 0]])
+        sql = "SELECT median(size), pow(2, 3), max(link_target(path)),"
+        sql += " group_name(gid), top_directory() FROM files"
+        self.assertEqual(rows(top, sql), [[506, 8, "../elsewhere", "root", "/functions"]])
+
+    def test_names_that_look_like_escapes_stay_apart(self) -> None:
+        top = self.mount / "escapes"
+        write(top / os.fsdecode(b"\xff") / "file", b"1")
+        write(top / "\\xff/file", b"22")
+        settle(top)
+        found = rows(top, "SELECT directory, size FROM files ORDER BY size")
+        self.assertEqual(found, [["/escapes/\\xff", 1], ["/escapes/\\x5cxff", 2]])
+        for directory, size in found:
+            sql = f"SELECT size, sha256(path) IS NULL FROM files WHERE directory = '{directory}'"
+            self.assertEqual(rows(top, sql), [[size, 0]])
 
     def test_unused_checkpoints_are_the_old_ones_of_each_run(self) -> None:
         top = self.mount / "runs"

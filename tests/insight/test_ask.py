@@ -10,15 +10,22 @@ from typing import Any
 
 import harness
 
-from .statements import ENDLESS
+from .statements import COUNTING, ENDLESS
 from .support import write
 
 KEY = "sk-not-a-real-key"
 NAMES = {"sql": "SELECT name FROM files", "explanation": "all\x1b[2J names"}
+OUT_OF_TOKENS = (200, {"choices": [{"finish_reason": "length", "message": {"content": None}}]})
+BUSY = (429, {"error": {"message": "try again"}})
+
+
+def unsupported(parameter: str) -> object:
+    return 400, {"error": {"message": "not supported with this model", "param": parameter}}
 
 
 class Endpoint(ThreadingHTTPServer):
-    """Each request gets the next reply of the script: an object, a text, or a fault's name."""
+    """Each request gets the next reply of the script: an object, a text, a fault's name, or
+    a status with a whole body."""
 
     def __init__(self, script: list[object]) -> None:
         super().__init__(("127.0.0.1", 0), Handler)
@@ -39,6 +46,12 @@ class Handler(BaseHTTPRequestHandler):
             {**body, "path": self.path, "key": self.headers["authorization"]}
         )
         reply = self.server.script.pop(0)
+        if isinstance(reply, tuple):
+            self.send_response(reply[0])
+            self.send_header("retry-after", "0")
+            self.end_headers()
+            self.wfile.write(json.dumps(reply[1]).encode())
+            return
         content = reply if isinstance(reply, str) else json.dumps(reply)
         text = json.dumps({"choices": [{"message": {"content": content}}]})
         self.send_response({"refusal": 401, "redirect": 307}.get(content, 200))
@@ -63,7 +76,7 @@ class Ask(unittest.TestCase):
         write(cls.pando.mount / "confidential", b"abc")
 
     def ask(
-        self, script: list[object], *flags: str, host: str = "127.0.0.1"
+        self, script: list[object], *flags: str, host: str = "127.0.0.1", where: object = None
     ) -> subprocess.CompletedProcess[str]:
         with Endpoint(script) as endpoint:
             threading.Thread(target=endpoint.serve_forever, args=(0.02,)).start()
@@ -75,7 +88,10 @@ class Ask(unittest.TestCase):
                     "NO_PROXY": host,
                     "no_proxy": host,
                 }
-                return harness.attempt("ask", "what is here?", self.pando.address, *flags, env=env)
+                question = f"what is in {where or '/'}?"
+                return harness.attempt(
+                    "ask", question, where or self.pando.address, *flags, env=env
+                )
             finally:
                 self.requests = endpoint.requests
                 endpoint.ended.set()
@@ -108,6 +124,39 @@ class Ask(unittest.TestCase):
         found = json.loads(self.ask(script, "--summarise", "--json").stdout)
         self.assertEqual((found["rows"][0][0], found["summary"]), ("/confidential", "One file."))
         self.assertIn("/confidential", json.dumps(self.requests[1]))
+
+    def test_model_is_told_time_user_and_place(self) -> None:
+        (self.pando.mount / "runs").mkdir()
+        self.ask([NAMES], where=self.pando.mount / "runs")
+        messages = [message["content"] for message in self.requests[0]["messages"]]
+        self.assertRegex(messages[0], r'directory "/runs".* owner "root".* now 20\d\d-\d\d-\d\d')
+        self.assertEqual(messages[-1], "what is in /runs?")
+
+    def test_request_adapts_to_what_the_endpoint_refuses(self) -> None:
+        refusals = [unsupported(name) for name in ("max_tokens", "temperature", "response_format")]
+        done = self.ask([*refusals, NAMES, "One file."], "--summarise")
+        self.assertIn("One file.", done.stdout, done.stderr)
+        for request in self.requests[-2:]:
+            self.assertEqual(set(request), {"messages", "max_completion_tokens", "path", "key"})
+        done = self.ask([unsupported("temperature")] * 3)
+        self.assertEqual((done.returncode, len(self.requests)), (1, 2))
+
+    def test_model_that_thinks_gets_more_tokens_and_its_thoughts_are_dropped(self) -> None:
+        aloud = '<think>The form is {"sql": ...}.</think>' + json.dumps(NAMES)
+        self.assertIn("confidential", self.ask([OUT_OF_TOKENS, aloud]).stdout)
+        self.assertEqual([request["max_tokens"] for request in self.requests], [2048, 16384])
+        self.assertIn("ran out of tokens", self.ask([OUT_OF_TOKENS] * 2).stderr)
+
+    def test_busy_endpoint_is_asked_five_times(self) -> None:
+        self.assertIn("confidential", self.ask([*[BUSY] * 4, NAMES]).stdout)
+        self.assertIn("try again later", self.ask([*[BUSY] * 5, NAMES]).stderr)
+
+    def test_summary_fits_into_a_small_context(self) -> None:
+        many = {"sql": f"{COUNTING} SELECT printf('%.300c', 'x') FROM n LIMIT 500"}
+        self.ask([many, "Many."], "--summarise")
+        facts = self.requests[1]["messages"][-1]["content"]
+        self.assertLess(len(facts), 7000)
+        self.assertIn('"total":500', facts)
 
     def test_wrong_answers_go_back_twice(self) -> None:
         wrong: list[object] = [{"sql": "SELECT colour FROM files"}, {"sql": "DELETE FROM files"}]

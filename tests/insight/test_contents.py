@@ -64,6 +64,30 @@ class Contents(unittest.TestCase):
         sql = "SELECT count(error), count(coalesce(tensors, rows, estimated_samples)) FROM contents"
         self.assertEqual(rows(top, sql), [[5, 0]])
 
+    def test_name_tells_what_an_empty_or_foreign_file_should_have_been(self) -> None:
+        top = self.pando.mount / "promised"
+        for extension in ("safetensors", "pt", "parquet", "tar", "gguf", "npy", "arrow"):
+            write(top / f"empty.{extension}", b"")
+        write(top / "zeros.pt", bytes(5000))
+        write(top / "pointer.safetensors", b"version https://git-lfs.github.com/spec/v1\n")
+        # It ends with a whole block, far beyond the part that is read.
+        write(top / "cut.tar", samples.webdataset(60, 51_200)[: 100 * (512 + 51_200) + 512])
+        self.assertEqual(harness.ask("insight", "read", top)["damaged"], 10)
+        (top / "empty.pt").rename(top / "empty.txt")
+        harness.run("insight", "read", top)
+        self.assertEqual(rows(top, "SELECT count(error) FROM contents"), [[9]])
+
+    def test_small_files_are_skipped_and_counted_and_links_count_once(self) -> None:
+        top = self.pando.mount / "hub"
+        blob = write(top / "blobs" / ("ab" * 32), samples.safetensors([[9]]))
+        (top / "blobs/model.safetensors").hardlink_to(blob)
+        write(top / "checkpoint.pth.tar", samples.pytorch(""))
+        write(top / "notes.txt", b"small")
+        self.assertEqual(harness.ask("insight", "read", top)["skipped"], 1)
+        found = [(row["files"], row["parameters"]) for row in report(top, "formats")]
+        self.assertEqual(sorted(found), [(1, 9), (1, 20)])
+        self.assertEqual(harness.ask("insight", "read", top)["read"], 0)
+
     def test_samples_of_a_large_shard_are_counted_on_request(self) -> None:
         top = write(self.pando.mount / "shard/a.tar", samples.webdataset(60, 50_000)).parent
         for flags, expected in (((), [None, 60]), (("--count-samples",), [60, 60])):

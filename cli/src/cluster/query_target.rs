@@ -12,6 +12,7 @@ use nix::unistd::{self, Gid};
 use pando_client::pando_attributes::{PandoAttribute, RootUid};
 use pando_client::path::User;
 use pando_insight::job::{QueryScope, TopDirectory, WorkerLimits};
+use pando_insight::place::QueryPlace;
 use pando_insight::runner::QueryRunner;
 
 use super::mount_relay::{ClusterRoute, MountRelay};
@@ -105,6 +106,14 @@ impl QueryTarget {
             ClusterRoute::Mount(_) => cluster,
         };
         direct_runner(&cluster, below, user, limits).await
+    }
+
+    /// What a model or a chart is told about the questions of this target's runner.
+    pub async fn place(&self, runner: &QueryRunner) -> anyhow::Result<QueryPlace> {
+        let (cluster, below) = self.cluster();
+        let local = cluster.meta.filter(|meta| servers(meta).is_none());
+        let local = local.and_then(|meta| Path::new(&meta).join(below).canonicalize().ok());
+        Ok(QueryPlace::find(runner, local.as_deref()).await?)
     }
 
     /// The cluster, and the relative path that follows the directory in its META.

@@ -18,6 +18,7 @@ const TABLE_BYTES_MAX: usize = 64 << 20;
 const COLUMN_CHARACTERS_MAX: usize = 120;
 /// Output is held back up to here, so that most failures leave no half answer.
 const HELD_BYTES_MAX: usize = 1 << 20;
+const OVER_LIMIT: &str = "the report has more rows; `pando report --limit N` shows N";
 /// A spreadsheet may take a cell that begins with one of these for a formula.
 const FORMULA_STARTS: [char; 6] = ['=', '+', '-', '@', '\t', '\r'];
 
@@ -75,9 +76,13 @@ async fn stream(runner: &QueryRunner, query: &SqlQuery, as_json: bool, is_exact:
         }
         written.is_ok()
     };
-    runner.stream(query, take).await?;
+    let is_cut = runner.stream(query, take).await?.is_over_limit;
+    if is_cut && !as_json {
+        super::report(OVER_LIMIT);
+    }
+    let json_end = if is_cut { "],\"is_cut\":true}\n" } else { "]}\n" };
     match written {
-        Ok(()) => super::print_own((held + if as_json { "]}\n" } else { "" }).as_bytes()),
+        Ok(()) => super::print_own((held + if as_json { json_end } else { "" }).as_bytes()),
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
         Err(error) => Err(error.into()),
     }
@@ -133,7 +138,9 @@ pub fn print_table(answer: &QueryAnswer, has_units: bool) -> anyhow::Result<()> 
     let line =
         |cells: &Vec<String>| cells.iter().zip(&layouts).map(pad).collect::<Vec<_>>().join("  ").trim_end().to_owned();
     super::print(false, &Value::Null, lines.iter().map(line).collect::<Text>())?;
-    if answer.total.rows > answer.rows.len() as u64 {
+    if answer.total.is_over_limit && answer.total.rows == answer.rows.len() as u64 + 1 {
+        super::report(OVER_LIMIT);
+    } else if answer.total.rows > answer.rows.len() as u64 {
         let (shown, total, more) =
             (answer.rows.len(), answer.total.rows, if answer.total.is_exact { "" } else { "over " });
         super::report(&format!("these are {shown} of {more}{total} rows; `pando query --csv` prints all"));

@@ -12,8 +12,8 @@ use crate::output::{self, Text, rows};
 
 /// Ask a question about the files in plain words, through a language model of your choice
 ///
-/// The model gets the question and the schema, and answers with a query. A key for its endpoint is
-/// taken from PANDO_MODEL_KEY.
+/// The model gets the question, the schema, the time, your user name and the path of DIR. It
+/// answers with a query. A key for its endpoint is taken from PANDO_MODEL_KEY.
 #[derive(Debug, clap::Args)]
 pub struct AskArgs {
     /// The question, for example "which checkpoints of run-7 can go?"
@@ -24,10 +24,10 @@ pub struct AskArgs {
     /// The model's OpenAI-compatible endpoint, like http://127.0.0.1:8080/v1
     #[arg(long, value_name = "URL", env = "PANDO_MODEL_ENDPOINT", hide_env_values = true)]
     endpoint: Option<String>,
-    /// The model's name, if the endpoint has several
+    /// The model's name; OpenAI and Ollama need it
     #[arg(long, value_name = "NAME", env = "PANDO_MODEL")]
     model: Option<String>,
-    /// Send the first 200 rows of the result to the model, and print its summary
+    /// Send the first rows of the result to the model, and print its summary
     #[arg(long, alias = "summarize", env = "PANDO_SUMMARISE")]
     summarise: bool,
     /// Allow an endpoint on another machine without TLS
@@ -49,7 +49,8 @@ pub async fn run(args: &AskArgs, as_json: bool) -> anyhow::Result<ExitCode> {
     let key = std::env::var("PANDO_MODEL_KEY").ok();
     let endpoint = ModelEndpoint::new(base, args.model.clone(), key, args.model_time_max, args.allow_http)?;
     let runner = args.target.runner(args.limits.or(TIME_DEFAULT)).await?;
-    let ModelChoice { query, report, explanation } = endpoint.choose(&runner, &args.question).await?;
+    let place = args.target.place(&runner).await?;
+    let ModelChoice { query, report, explanation } = endpoint.choose(&runner, &place, &args.question).await?;
     let print_lines = |text: &str| output::print(false, &json!(null), text.lines().collect::<Text>());
     if !as_json {
         let comments = explanation.lines().map(|line| format!("-- {line}\n"));

@@ -21,7 +21,7 @@ pub struct InsightArgs {
 
 #[derive(Debug, clap::Subcommand)]
 enum InsightAction {
-    /// Read the headers of new and changed safetensors, PyTorch, Parquet and WebDataset files
+    /// Read the headers of new and changed files, to describe models and datasets
     Read(Box<InsightReadArgs>),
     /// Run one query for the process that has started this one
     #[command(hide = true)]
@@ -39,10 +39,11 @@ struct InsightReadArgs {
     #[arg(long, value_name = "TIME", value_parser = query_target::duration, default_value = "5m")]
     #[arg(env = "PANDO_INSIGHT_INTERVAL")]
     interval: Duration,
-    /// Give files of any format a checksum for `report duplicates` if they have at least this size
+    /// Skip smaller files, unless their names suggest a model or a dataset
     #[arg(long, value_name = "SIZE", value_parser = size::parse, default_value = "1M", env = "PANDO_INSIGHT_MIN_SIZE")]
     min_size: u64,
-    /// Count the samples of tar files exactly, which reads nearly all their bytes
+    /// Count the samples of tar, Arrow and JSON Lines files exactly, which can read nearly all
+    /// their bytes
     #[arg(long, env = "PANDO_INSIGHT_COUNT_SAMPLES")]
     count_samples: bool,
 }
@@ -85,10 +86,11 @@ async fn round(args: &InsightReadArgs, runner: &QueryRunner, as_json: bool) -> a
     let counts =
         reading::read_once(runner, options, |path, error| output::report(&format!("cannot read {path}: {error}")))
             .await?;
-    let ReadingCounts { read, described, damaged, unchanged, failed } = counts;
+    let ReadingCounts { read, described, damaged, unchanged, skipped, failed } = counts;
     let read = human::count(read, "file");
     let text = format!(
-        "read {read}: {described} of a known format, {damaged} damaged; {unchanged} unchanged, {failed} failed"
+        "read {read}: {described} of a known format, {damaged} damaged; {unchanged} unchanged, \
+         {skipped} skipped as small, {failed} failed"
     );
     output::print(as_json, &serde_json::to_value(counts)?, &text)?;
     Ok(counts)

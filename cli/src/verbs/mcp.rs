@@ -19,6 +19,8 @@ pub struct McpArgs {
 }
 
 pub async fn run(args: &McpArgs) -> anyhow::Result<ExitCode> {
-    pando_insight::mcp::serve(args.target.runner(args.limits.or(TIME_DEFAULT)).await?).await?;
+    let runner = args.target.runner(args.limits.or(TIME_DEFAULT)).await?;
+    let place = args.target.place(&runner).await?;
+    pando_insight::mcp::serve(runner, place).await?;
     Ok(ExitCode::SUCCESS)
 }

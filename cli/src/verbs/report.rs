@@ -77,7 +77,9 @@ pub async fn run(args: &ReportArgs, as_json: bool) -> anyhow::Result<ExitCode> {
     if args.svg {
         let columns = report.chart().context("this report has no chart; leave out --svg")?;
         let answer = rows::collect(&runner, &query).await?;
-        let svg = chart::bars(report.summary(), &answer, columns, |number| rows::with_unit(columns.1, number));
+        let place = args.target.place(&runner).await?;
+        let title = format!("{}: {}, {} UTC", report.summary(), place.top, place.now);
+        let svg = chart::bars(&title, &answer, columns, |number| rows::with_unit(columns.1, number));
         output::print(as_json, &json!({ "svg": svg }), svg.lines().collect::<Text>())?;
     } else {
         args.format.print(&runner, &query, as_json, true).await?;

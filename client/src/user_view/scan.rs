@@ -45,6 +45,30 @@ impl UserView {
         pages.and_then(complete).boxed()
     }
 
+    /// Adds the inodes to names from listings. Leaves out those that are gone or fail the filter.
+    pub async fn complete_names(
+        &self,
+        rows: Vec<NameRow>,
+        filter: ScanFilter,
+        notes: bool,
+        storage: bool,
+    ) -> Result<Vec<NameRow>, FsError> {
+        if rows.is_empty() {
+            return Ok(rows);
+        }
+        self.meta.complete_names(rows, filter, notes, storage).await
+    }
+
+    /// The text of a symbolic link that the user has found.
+    pub async fn readlink(&self, link: InodeId) -> Result<Vec<u8>, FsError> {
+        self.meta.readlink(link).await
+    }
+
+    /// The inodes of the file system or tenant, which a scan passes.
+    pub async fn inode_count(&self) -> Result<u64, FsError> {
+        Ok(self.meta.totals().await?.inodes)
+    }
+
     /// A directory with its note. The root has no name, so no scan finds it.
     pub async fn directory_row(&self, directory: InodeId) -> Result<Option<InodeRow>, FsError> {
         let row = NameRow { parent: directory, name: FileName::new(b"top")?, inode: directory, found: None };

@@ -2,8 +2,10 @@
 -- :limit = 20  the most rows
 -- chart: directory size
 SELECT directory, format, count(*) AS files, sum(size) AS size, sum(parameters) AS parameters,
-       sum("rows") AS "rows", sum(estimated_samples) AS samples, count(error) AS damaged
+       sum("rows") AS "rows", sum(estimated_samples) AS samples, count(error) AS damaged,
+       sum(model_parameters) AS model_parameters, count(remark) AS incomplete
 FROM contents
+WHERE is_first
 GROUP BY directory, format
 ORDER BY 4 DESC, 1, 2
 LIMIT :limit

@@ -4,7 +4,16 @@
 -- :depth = 1  how many levels below the snapshot's directory
 -- :limit = 20  the most rows
 -- chart: directory growth_bytes
-WITH top(path) AS MATERIALIZED (SELECT directory FROM snapshots WHERE :from IN (name, path)),
+WITH covered(path) AS MATERIALIZED (
+  SELECT directory FROM snapshots
+  WHERE CAST(:from AS TEXT) IN (name, path) OR CAST(:to AS TEXT) IN (name, path)
+),
+-- Snapshots of two directories are compared where both have the files.
+top(path) AS MATERIALIZED (
+  SELECT iif(ancestor(max(path), min(path), 0) IS NULL AND min(path) IS NOT NULL,
+             refuse('the snapshots have no directory in common; give two of one tree'), max(path))
+  FROM covered
+),
 sides(directory, kind, files, before, after) AS (
   SELECT directory, kind, -inodes, bytes, 0 FROM usage_at(:from)
   UNION ALL SELECT directory, kind, inodes, 0, bytes FROM usage_at(:to)

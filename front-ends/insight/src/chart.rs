@@ -20,8 +20,14 @@ fn escape(text: &str) -> String {
 
 /// The end of a long label, which is the part of a path that tells it from others.
 fn shorten(label: &str) -> String {
-    let extra = label.chars().count().saturating_sub(LABEL_CHARACTERS_MAX);
-    if extra == 0 { label.into() } else { "…".chars().chain(label.chars().skip(extra + 1)).collect() }
+    // The letters of East Asia, and emoji, take the room of two.
+    let width = |letter: char| if letter >= '\u{2e80}' { 2 } else { 1 };
+    let mut used = 0;
+    let too_far = label.char_indices().rev().find(|(_, letter)| {
+        used += width(*letter);
+        used >= LABEL_CHARACTERS_MAX
+    });
+    too_far.map_or(label.into(), |(at, letter)| format!("…{}", &label[at + letter.len_utf8()..]))
 }
 
 /// One bar for each of the first rows. `show` writes a value.
@@ -54,7 +60,7 @@ pub fn bars(title: &str, answer: &QueryAnswer, (label, value): (&str, &str), sho
              <rect x=\"{left:.1}\" y=\"{top}\" width=\"{width:.1}\" height=\"17\" fill=\"{colour}\"/>\
              <text x=\"{:.1}\" y=\"{line}\">{}</text></g>\n",
             escape(label),
-            escape(&shorten(label)),
+            escape(&shorten(&text::visible(label))),
             right + 6.0,
             escape(&show(*value))
         );

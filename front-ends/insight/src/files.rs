@@ -1,10 +1,13 @@
 //! The files that the asker can see, from a scan of all shards or from listings.
 //!
-//! Invariants: a description or checksum is kept only if the asker may read the file. Of the names
-//! of an inode in one stream, exactly one is the first.
+//! Invariants: a description or checksum is kept only if the asker may read the file. If first
+//! names are wanted, exactly one name of each inode in the tree is the first.
+
+mod links;
 
 use std::collections::HashSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{self, BoxStream, FuturesUnordered, StreamExt, TryStreamExt};
@@ -19,6 +22,7 @@ use crate::connection::unless_gone;
 use crate::error::Result;
 use crate::formats::FileDescription;
 use crate::limits::REQUESTS_MAX;
+use crate::names::{self, NamePages};
 use crate::text;
 use crate::tree::{DirectoryTree, LIST};
 
@@ -35,6 +39,15 @@ pub(crate) struct FileRow {
 }
 
 impl FileRow {
+    /// A row that has only what a listing gives.
+    pub fn plain(parent: InodeId, directory: Arc<str>, name: FileName, attr: Attr) -> FileRow {
+        FileRow { parent, directory, name, attr, is_first: true, may_have_acl: true, storage: 0, description: None }
+    }
+
+    pub fn has_links(&self) -> bool {
+        self.attr.nlink > 1 && self.attr.kind != FileKind::Directory
+    }
+
     pub fn path(&self) -> String {
         text::join(&self.directory, &text::of_name(self.name.as_bytes()))
     }
@@ -42,20 +55,72 @@ impl FileRow {
 
 pub(crate) type FilePages = BoxStream<'static, Result<Vec<FileRow>>>;
 
-pub(crate) fn scan(
-    asker: &UserView,
-    tree: &Arc<DirectoryTree>,
-    filter: ScanFilter,
-    notes: bool,
-    storage: bool,
-) -> FilePages {
-    let (asker, tree, open) = (asker.clone(), tree.clone(), tree.clone());
-    let pages = asker.scan(filter, notes, storage, move |parent| open.open(parent).is_some()).err_into();
+/// Which files are wanted, and what of them.
+#[derive(Clone)]
+pub(crate) struct FileQuery {
+    pub filter: ScanFilter,
+    pub notes: bool,
+    pub storage: bool,
+    /// Otherwise `is_first` means nothing.
+    pub first_names: bool,
+}
+
+impl FileQuery {
+    pub const ALL: FileQuery = FileQuery { filter: ScanFilter::FILES, notes: false, storage: false, first_names: true };
+}
+
+/// The files of a tree.
+pub(crate) fn scan(asker: &UserView, tree: &Arc<DirectoryTree>, query: FileQuery) -> FilePages {
+    let (asker, tree) = (asker.clone(), tree.clone());
+    let FileQuery { filter, notes, storage, first_names } = query;
+    let read = move || {
+        let (open, filter) = (tree.clone(), filter.clone());
+        let names = match tree.is_small {
+            true => names::read(&asker, tree.open_inodes(0), filter, notes, storage),
+            false => asker.scan(filter, notes, storage, move |parent| open.open(parent).is_some()).err_into().boxed(),
+        };
+        convert(&asker, &tree, names)
+    };
+    if first_names { links::choose_first_names(read) } else { read() }
+}
+
+/// The files of one open directory of a tree.
+pub(crate) fn list(asker: &UserView, tree: &Arc<DirectoryTree>, directory: InodeId, query: FileQuery) -> FilePages {
+    let names = names::read(asker, vec![directory], query.filter.clone(), query.notes, query.storage);
+    let pages = convert(asker, tree, names);
+    if !query.first_names {
+        return pages;
+    }
+    // Only the whole tree shows which name of a file with links is the first.
+    let has_links = Arc::new(AtomicBool::new(false));
+    let (asker, tree, needs_tree) = (asker.clone(), tree.clone(), has_links.clone());
+    let plain = retain(pages, move |row| {
+        has_links.fetch_or(row.has_links(), Ordering::Relaxed);
+        !row.has_links()
+    });
+    let linked = async move {
+        let pages =
+            if needs_tree.load(Ordering::Relaxed) { scan(&asker, &tree, query) } else { stream::empty().boxed() };
+        retain(pages, move |row| row.parent == directory && row.has_links())
+    };
+    plain.chain(stream::once(linked).flatten()).boxed()
+}
+
+pub(crate) fn retain(pages: FilePages, keeps: impl Fn(&FileRow) -> bool + Send + 'static) -> FilePages {
+    let filter = move |mut rows: Vec<FileRow>| {
+        rows.retain(&keeps);
+        rows
+    };
+    pages.map_ok(filter).boxed()
+}
+
+fn convert(asker: &UserView, tree: &Arc<DirectoryTree>, names: NamePages) -> FilePages {
+    let (asker, tree) = (asker.clone(), tree.clone());
     let convert = move |rows| {
         let (asker, tree) = (asker.clone(), tree.clone());
         async move { to_files(&asker, &tree, rows).await }
     };
-    mark_first_names(pages.and_then(convert).boxed())
+    names.and_then(convert).boxed()
 }
 
 async fn to_files(asker: &UserView, tree: &DirectoryTree, rows: Vec<NameRow>) -> Result<Vec<FileRow>> {
@@ -77,25 +142,13 @@ async fn to_files(asker: &UserView, tree: &DirectoryTree, rows: Vec<NameRow>) ->
             directory,
             name,
             attr: found.attr,
-            is_first: true,
+            is_first: found.is_first_name,
             may_have_acl,
             storage,
             description,
         });
     }
     Ok(files)
-}
-
-/// The name that the servers count as the first may be one that the asker cannot see.
-fn mark_first_names(pages: FilePages) -> FilePages {
-    let mut seen = HashSet::new();
-    let mark = move |mut rows: Vec<FileRow>| {
-        for row in rows.iter_mut().filter(|row| row.attr.nlink > 1 && row.attr.kind != FileKind::Directory) {
-            row.is_first = seen.insert(row.attr.inode);
-        }
-        rows
-    };
-    pages.map_ok(mark).boxed()
 }
 
 /// The part of a directory that is still to be listed.
@@ -107,43 +160,38 @@ struct Listing {
 
 type ListedPage = (Vec<FileRow>, Vec<Listing>);
 
-/// Lists an open directory. With `is_deep`, also the open ones below it.
-pub(crate) fn walk(asker: &UserView, inode: InodeId, path: Arc<str>, is_deep: bool) -> FilePages {
+/// Everything below an open directory of a snapshot.
+pub(crate) fn walk(asker: &UserView, inode: InodeId, path: Arc<str>) -> FilePages {
+    let asker = asker.clone();
+    links::choose_first_names(move || walk_once(&asker, inode, path.clone()))
+}
+
+fn walk_once(asker: &UserView, inode: InodeId, path: Arc<str>) -> FilePages {
     let running = FuturesUnordered::<BoxFuture<'static, Result<ListedPage>>>::new();
     let start = (asker.clone(), vec![Listing { inode, path, after: None }], running);
     let pages = stream::try_unfold(start, move |(asker, mut waiting, mut running)| async move {
         while running.len() < REQUESTS_MAX
             && let Some(listing) = waiting.pop()
         {
-            running.push(list_page(asker.clone(), listing, is_deep).boxed());
+            running.push(list_page(asker.clone(), listing).boxed());
         }
         let Some((rows, more)) = running.try_next().await? else { return Ok(None) };
         waiting.extend(more);
         Ok(Some((rows, (asker, waiting, running))))
     });
-    mark_first_names(pages.boxed())
+    pages.boxed()
 }
 
-async fn list_page(asker: UserView, listing: Listing, is_deep: bool) -> Result<ListedPage> {
-    let page = asker.page(listing.inode, listing.after, true, DIR_ENTRIES_PER_PAGE_MAX).await;
+async fn list_page(asker: UserView, listing: Listing) -> Result<ListedPage> {
     // An answer from a snapshot is exact, so it fails if the snapshot is deleted meanwhile.
-    let Some(page) = (if is_deep { Some(page?) } else { unless_gone(page)? }) else { return Ok(Default::default()) };
+    let page = asker.page(listing.inode, listing.after, true, DIR_ENTRIES_PER_PAGE_MAX).await?;
     let after = page.entries.last().filter(|_| !page.end).map(|entry| entry.name.clone());
     let mut more =
         Vec::from_iter(after.map(|name| Listing { path: listing.path.clone(), after: Some(name), ..listing }));
     let (mut rows, mut lookups) = (Vec::new(), Vec::new());
-    let row = |name, attr, may_have_acl| {
-        let directory = listing.path.clone();
-        FileRow {
-            parent: listing.inode,
-            directory,
-            name,
-            attr,
-            is_first: true,
-            may_have_acl,
-            storage: 0,
-            description: None,
-        }
+    let row = |name, attr, may_have_acl| FileRow {
+        may_have_acl,
+        ..FileRow::plain(listing.inode, listing.path.clone(), name, attr)
     };
     for DirectoryEntry { name, inode, attr, is_plain, .. } in page.entries {
         match attr {
@@ -157,13 +205,31 @@ async fn list_page(asker: UserView, listing: Listing, is_deep: bool) -> Result<L
     let found: Vec<_> = stream::iter(lookups).buffer_unordered(REQUESTS_MAX).boxed().try_collect().await?;
     rows.extend(found.into_iter().filter_map(|(name, attr)| Some(row(name, attr?, true))));
     for row in &mut rows {
-        if is_deep
-            && row.attr.kind == FileKind::Directory
+        if row.attr.kind == FileKind::Directory
             && asker.may(FoundInode { attr: &row.attr, is_plain: !row.may_have_acl }, LIST).await?
         {
             more.push(Listing { inode: row.attr.inode, path: row.path().into(), after: None });
         }
         row.attr.inode = asker.live_inode(row.attr.inode);
     }
+    mark_as_in_live_tree(&asker, &mut rows).await?;
     Ok((rows, more))
+}
+
+/// A file with links counts in a snapshot where it counts now, so that no change shows as growth.
+async fn mark_as_in_live_tree(asker: &UserView, rows: &mut [FileRow]) -> Result<()> {
+    let live = |row: &FileRow| NameRow {
+        parent: asker.live_inode(row.parent),
+        name: row.name.clone(),
+        inode: row.attr.inode,
+        found: None,
+    };
+    let linked = rows.iter().filter(|row| row.has_links()).map(live).collect();
+    let mut found = asker.complete_names(linked, ScanFilter::FILES, false, false).await?;
+    found.retain(|row| row.found.as_ref().is_some_and(|found| found.is_first_name));
+    let first: HashSet<FileName> = found.into_iter().map(|row| row.name).collect();
+    for row in rows.iter_mut().filter(|row| row.has_links()) {
+        row.is_first = first.contains(&row.name);
+    }
+    Ok(())
 }

@@ -80,4 +80,7 @@ pub struct RowCount {
     pub rows: u64,
     /// Otherwise there are at least that many.
     pub is_exact: bool,
+    /// It is a report that has more rows than its limit.
+    #[serde(skip)]
+    pub is_over_limit: bool,
 }

@@ -13,6 +13,8 @@ pub mod formats;
 pub mod job;
 pub mod limits;
 pub mod mcp;
+mod names;
+pub mod place;
 pub mod reading;
 pub mod reports;
 pub mod runner;

@@ -20,6 +20,14 @@ pub const MCP_QUERIES_MAX: usize = 2;
 pub const REPLY_BYTES_MAX: usize = 256 << 10;
 /// The tokens of a reply, which end a model that repeats itself.
 pub const REPLY_TOKENS_MAX: u32 = 2048;
+/// The tokens of a reply of a model that thinks first.
+pub const THINKING_TOKENS_MAX: u32 = 16_384;
+/// The rows that go to a model for a summary. They fit into a context of 4,096 tokens.
+pub const SUMMARY_ROWS_BYTES_MAX: usize = 6 << 10;
+/// The tries of one request while an endpoint is busy.
+pub const BUSY_TRIES_MAX: u32 = 5;
+/// Nobody waits for an endpoint that asks for a longer pause.
+pub const BUSY_PAUSE_MAX: Duration = Duration::from_secs(60);
 /// A model's tries at one question: the first, and two corrections.
 pub const MODEL_TRIES_MAX: usize = 3;
 /// The requests that a query has under way, enough to hide the network's delay.
@@ -32,8 +40,12 @@ pub const READERS_MAX: usize = 4;
 pub const READ_BUFFER_BYTES: u64 = 64 << 20;
 /// A header, footer or pickle. Those of the largest models have a few MiB.
 pub const HEADER_BYTES_MAX: u64 = 16 << 20;
-/// The start of a tar file from which its samples are estimated.
-pub const TAR_SAMPLE_BYTES: u64 = 4 << 20;
+/// The header of a GGUF file, which has a whole vocabulary. It is not kept in memory.
+pub const GGUF_HEADER_BYTES_MAX: u64 = 128 << 20;
+/// The start of a tar or JSON Lines file from which its samples are estimated.
+pub const SAMPLED_BYTES: u64 = 4 << 20;
+/// The batches of an Arrow file from which its rows are estimated. Each takes one read.
+pub const SAMPLED_BATCHES: usize = 64;
 /// The checksum covers this much at the start, in the middle and at the end of a file.
 pub const CHECKSUM_PART_BYTES: u64 = 64 << 10;
 /// Parsing a Parquet footer takes milliseconds.

@@ -13,14 +13,13 @@ use pando_client::{Client, HandleId, OpenMode};
 use pando_types::acl::READ;
 use pando_types::limits::NOTES_PER_COMMAND_MAX;
 use pando_types::note::Note;
-use pando_types::request::ScanFilter;
 use pando_types::{FileKind, FsError};
 use tokio::runtime::Handle;
 
 use crate::connection::{self, unless_gone};
 use crate::error::{InsightError, Result, failed};
-use crate::files::{self, FileRow};
-use crate::formats::{self, FileDescription};
+use crate::files::{self, FileQuery, FileRow};
+use crate::formats::{self, FileDescription, FileFinding, FileFormat, READERS_VERSION};
 use crate::job::{WorkerJob, WorkerLimits};
 use crate::limits::{CHECKSUM_PART_BYTES, FOOTER_MEMORY_BYTES_MAX, FOOTER_TIME_MAX, READERS_MAX};
 use crate::runner::{AnswerPart, QueryRunner};
@@ -29,9 +28,9 @@ use crate::tree::DirectoryTree;
 /// Which files are read, and how far.
 #[derive(Debug, Clone, Copy)]
 pub struct ReadingOptions {
-    /// A file of no known format gets a checksum if it has at least this size.
+    /// A smaller file is read only if its name suggests a model or a dataset.
     pub size_min: u64,
-    /// Reads all headers of tar files.
+    /// Reads all of a file whose samples would be estimated.
     pub counts_samples: bool,
 }
 
@@ -44,6 +43,8 @@ pub struct ReadingCounts {
     pub described: u64,
     pub damaged: u64,
     pub unchanged: u64,
+    /// They were not opened, because of their size and name.
+    pub skipped: u64,
     pub failed: u64,
 }
 
@@ -68,16 +69,19 @@ async fn read_all(
 ) -> Result<ReadingCounts> {
     let asker = UserView::of(client, runner.scope.user.clone());
     let tree = Arc::new(DirectoryTree::load(&asker, &runner.scope.top).await?);
-    let mut pages = files::scan(&asker, &tree, ScanFilter { size: (1, u64::MAX), ..ScanFilter::FILES }, true, false);
+    let mut pages = files::scan(&asker, &tree, FileQuery { notes: true, ..FileQuery::ALL });
     let mut counts = ReadingCounts::default();
     while let Some(mut page) = pages.try_next().await? {
         page.retain(|row| {
-            let is_wanted = row.attr.size >= options.size_min || formats::by_extension(row.name.as_bytes()).is_some();
-            is_wanted && row.attr.kind == FileKind::File && (row.is_first || is_due(row, options))
+            let is_wanted = row.attr.size >= options.size_min || is_promising(row) || row.description.is_some();
+            if row.attr.kind != FileKind::File {
+                return false;
+            }
+            let is_due = is_wanted && is_due(row, options);
+            counts.skipped += u64::from(row.is_first && !is_wanted);
+            counts.unchanged += u64::from(row.is_first && is_wanted && !is_due);
+            is_due
         });
-        let all = page.len();
-        page.retain(|row| is_due(row, options));
-        counts.unchanged += (all - page.len()) as u64;
         for batch in page.chunks(NOTES_PER_COMMAND_MAX) {
             let asker = &asker;
             let reads = stream::iter(batch)
@@ -104,14 +108,21 @@ async fn read_all(
     Ok(counts)
 }
 
-/// A note is also due if the file has been renamed to a known extension since.
+/// Whether a file is worth a read however small it is. Hugging Face's cache names files by a hash.
+fn is_promising(row: &FileRow) -> bool {
+    let name = row.name.as_bytes();
+    let is_cached = row.directory.ends_with("/blobs") && name.len() == 64 && name.iter().all(u8::is_ascii_hexdigit);
+    is_cached || name == b".metadata" || name.ends_with(b".bin") || FileFormat::of_name(name).is_some()
+}
+
 fn is_due(row: &FileRow, options: ReadingOptions) -> bool {
-    let format = formats::by_extension(row.name.as_bytes());
-    match row.description.as_deref() {
-        None => row.is_first || format.is_some(),
-        Some(old) if options.counts_samples && old.estimated_samples.is_some() && old.samples.is_none() => true,
-        Some(old) => format.is_some() && !old.was_parsed,
-    }
+    let named = FileFormat::of_name(row.name.as_bytes()).map(FileFormat::name);
+    // The first name of a small file may promise nothing, while another does.
+    let Some(old) = row.description.as_deref() else { return row.is_first || row.attr.size < options.size_min };
+    let is_estimated = old.estimated_samples.is_some() && old.samples.or(old.rows).is_none();
+    // Only where the bytes say nothing does the name count.
+    let is_renamed = named != old.named_as.as_deref() && (old.format.is_none() || old.error.is_some());
+    row.is_first && (old.readers_version < READERS_VERSION || is_renamed || (is_estimated && options.counts_samples))
 }
 
 /// The content version and its description. `None` if the file is gone or closed to the user.
@@ -137,8 +148,8 @@ async fn read_file(
         window: (0, Vec::new()),
         failure: None,
     };
-    let (format, runner) = (formats::by_extension(row.name.as_bytes()), runner.clone());
-    let description = tokio::task::spawn_blocking(move || file.describe(format, &runner, options)).await;
+    let (named, runner) = (FileFormat::of_name(row.name.as_bytes()), runner.clone());
+    let description = tokio::task::spawn_blocking(move || file.describe(named, &runner, options)).await;
     client.release(handle).await;
     Ok(Some((opened.attr.version, description.map_err(failed)??)))
 }
@@ -159,32 +170,29 @@ struct ClientFile {
 impl ClientFile {
     fn describe(
         &mut self,
-        format: Option<&str>,
+        named: Option<FileFormat>,
         runner: &QueryRunner,
         options: ReadingOptions,
     ) -> Result<FileDescription> {
         let size = self.size;
-        let parsed = match format {
-            Some("safetensors") => formats::safetensors::describe(self, size).map(Some),
-            Some("pytorch") => formats::pytorch::describe(self, size),
-            Some("webdataset") => formats::webdataset::describe(self, size, options.counts_samples),
-            Some(_) => match formats::parquet::footer(self, size) {
-                Ok(footer) => Ok(Some(self.runtime.block_on(parse_footer(runner, &footer))?)),
-                Err(error) => Err(error),
-            },
-            None => Ok(None),
+        let (format, found) = match formats::examine(self, size, named, options.counts_samples) {
+            FileFinding::Unknown => (None, FileDescription::default()),
+            FileFinding::Described(format, found) => (Some(format), *found),
+            FileFinding::ParquetFooter(footer) => {
+                (Some(FileFormat::Parquet), self.runtime.block_on(parse_footer(runner, &footer))?)
+            }
         };
-        let parsed = parsed.unwrap_or_else(|error| Some(formats::damaged(&error)));
         let checksum = formats::checksum(self, size);
         if let Some(failure) = self.failure.take() {
             return Err(failure.into());
         }
-        let (was_parsed, format) = (format.is_some(), format.filter(|_| parsed.is_some()).map(str::to_owned));
         Ok(FileDescription {
             checksum: Some(checksum.map_err(failed)?),
-            format,
-            was_parsed,
-            ..parsed.unwrap_or_default()
+            format: format.map(|format| format.name().to_owned()),
+            named_as: named.map(|format| format.name().to_owned()),
+            was_parsed: true,
+            readers_version: READERS_VERSION,
+            ..found
         })
     }
 }

@@ -71,7 +71,8 @@ pub fn parameters(sql: &str) -> Vec<SqlParameter<'_>> {
     let declared = sql.lines().filter_map(|line| line.trim().strip_prefix("-- :")?.split_once('='));
     let parsed = declared.filter_map(|(name, rest)| {
         let (default, meaning) = rest.trim().split_once(' ').unwrap_or((rest.trim(), ""));
-        let default = if default == "?" { None } else { Some(serde_json::from_str(&default.to_lowercase()).ok()?) };
+        let json = if default.starts_with('"') { default.to_owned() } else { default.to_lowercase() };
+        let default = if default == "?" { None } else { Some(serde_json::from_str(&json).ok()?) };
         Some(SqlParameter { name: name.trim(), default, meaning: meaning.trim() })
     });
     parsed.collect()
@@ -85,6 +86,15 @@ pub fn with_defaults(sql: &str, mut arguments: BTreeMap<String, Value>) -> SqlQu
         }
     }
     SqlQuery { sql: sql.to_owned(), arguments }
+}
+
+/// For a report: its limit, and the query with one more row, which shows whether it is cut.
+pub(crate) fn with_one_more_row(query: &SqlQuery) -> Option<(u64, SqlQuery)> {
+    REPORTS.iter().find(|report| report.sql == query.sql)?;
+    let limit = query.arguments.get("limit")?.as_i64().filter(|limit| (0..i64::MAX).contains(limit))?;
+    let mut longer = query.clone();
+    longer.arguments.insert("limit".into(), (limit + 1).into());
+    Some((limit as u64, longer))
 }
 
 impl SqlReport {

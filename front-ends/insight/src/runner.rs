@@ -17,7 +17,7 @@ use self::relay::QueryRelay;
 use crate::error::{InsightError, Result, failed};
 use crate::job::{QueryScope, RelayedQuery, RowCount, SqlQuery, WorkerJob, WorkerLimits, WorkerMessage};
 use crate::limits::{LINE_BYTES_MAX, MODEL_ANSWER_BYTES_MAX, MODEL_ROWS_MAX};
-use crate::text;
+use crate::{reports, text};
 
 /// The capacity of a pipe.
 const PIPE_BYTES: usize = 64 << 10;
@@ -61,7 +61,20 @@ impl QueryRunner {
 
     /// Passes on all rows as they come, until `take` returns false.
     pub async fn stream(&self, query: &SqlQuery, take: impl FnMut(AnswerPart) -> bool) -> Result<RowCount> {
-        self.run_job(WorkerJob::Run { scope: self.scope.clone(), query: query.clone(), rows_max: u64::MAX }, take).await
+        self.run_query(query, u64::MAX, take).await
+    }
+
+    async fn run_query(
+        &self,
+        query: &SqlQuery,
+        rows_max: u64,
+        take: impl FnMut(AnswerPart) -> bool,
+    ) -> Result<RowCount> {
+        let (limit, query) = reports::with_one_more_row(query).unwrap_or_else(|| (u64::MAX, query.clone()));
+        let job = WorkerJob::Run { scope: self.scope.clone(), query, rows_max: rows_max.min(limit) };
+        let count = self.run_job(job, take).await?;
+        let is_over_limit = count.rows > limit;
+        Ok(RowCount { rows: count.rows, is_exact: count.is_exact && !is_over_limit, is_over_limit })
     }
 
     /// The first rows, as far as their text fits into `bytes_max`, and the number of all.
@@ -78,8 +91,7 @@ impl QueryRunner {
             }
             true
         };
-        let total =
-            self.run_job(WorkerJob::Run { scope: self.scope.clone(), query: query.clone(), rows_max }, take).await?;
+        let total = self.run_query(query, rows_max, take).await?;
         Ok(QueryAnswer { total, ..answer })
     }
 
@@ -177,8 +189,12 @@ async fn read_answer(
 impl QueryAnswer {
     /// JSON for a model: escaped, and within the limits on rows and bytes.
     pub fn for_model(&self) -> String {
+        self.for_model_within(MODEL_ANSWER_BYTES_MAX)
+    }
+
+    pub(crate) fn for_model_within(&self, bytes_max: usize) -> String {
         let safe = |value: &Value| match value {
-            Value::String(text) => text::shorten(&text::visible(text), MODEL_VALUE_BYTES_MAX).into(),
+            Value::String(text) => text::shorten(text, MODEL_VALUE_BYTES_MAX).into(),
             other => other.clone(),
         };
         let columns: Value =
@@ -186,12 +202,14 @@ impl QueryAnswer {
         let mut bytes = FRAME_BYTES + columns.to_string().len();
         let rows = self.rows.iter().take(MODEL_ROWS_MAX as usize).map(|row| row.iter().map(safe).collect::<Value>());
         let fits = |row: &Value| {
-            bytes += row.to_string().len() + 1;
-            bytes <= MODEL_ANSWER_BYTES_MAX
+            bytes += text::visible_json(row).len() + 1;
+            bytes <= bytes_max
         };
         let rows: Vec<Value> = rows.take_while(fits).collect();
-        let RowCount { rows: total, is_exact } = self.total;
-        json!({ "columns": columns, "shown": rows.len(), "total": total, "total_is_exact": is_exact, "rows": rows })
-            .to_string()
+        let RowCount { rows: total, is_exact, .. } = self.total;
+        let shown = rows.len();
+        text::visible_json(
+            &json!({ "columns": columns, "shown": shown, "total": total, "total_is_exact": is_exact, "rows": rows }),
+        )
     }
 }

@@ -95,16 +95,20 @@ const CONTENTS: &[SchemaColumn] = &[
     ("directory", TEXT, ""),
     ("name", TEXT, ""),
     ("size", INTEGER, ""),
-    ("format", TEXT, "safetensors, pytorch, parquet or webdataset"),
+    ("format", TEXT, "safetensors, pytorch, dcp, gguf, parquet, arrow, npy, jsonl or webdataset"),
     ("tensors", INTEGER, ""),
-    ("parameters", INTEGER, "elements of all tensors"),
+    ("parameters", INTEGER, "elements of all tensors, also of an optimizer"),
     ("types", TEXT, "JSON: elements by type, like {\"BF16\":1000}"),
-    ("rows", INTEGER, "of Parquet"),
-    ("columns", TEXT, "JSON list: Parquet columns, or the extensions of samples"),
+    ("rows", INTEGER, "of a table or array; NULL if only the start was read"),
+    ("columns", TEXT, "JSON list: columns of a table, or the extensions of samples"),
     ("samples", INTEGER, "of WebDataset; NULL if only the start was read"),
-    ("estimated_samples", INTEGER, ""),
-    ("metadata", TEXT, "JSON: __metadata__ of safetensors"),
-    ("error", TEXT, "why the file could not be described"),
+    ("estimated_samples", INTEGER, "of WebDataset, Arrow and JSONL"),
+    ("metadata", TEXT, "JSON: of safetensors, gguf and npy"),
+    ("error", TEXT, "why the file is damaged"),
+    ("remark", TEXT, "why values of a sound file are missing"),
+    ("model_parameters", INTEGER, "without an optimizer; use this for the size of a model"),
+    ("inode", INTEGER, ""),
+    ("is_first", INTEGER, "1 for exactly one name of an inode"),
 ];
 
 const SNAPSHOTS: &[SchemaColumn] =
@@ -138,6 +142,8 @@ unixepoch('now', '-7 days') or '2020-01-31' (UTC), show with datetime(mtime, 'un
 snapshot is given by its name or its path. Further functions:
   ancestor(path, top, n)  path cut to n names below top; NULL if it is not in top
   sha256(path)            reads the whole file; NULL if it cannot be opened
+  link_target(path)       the text of a symbolic link
+  group_name(gid), top_directory(), median(x), floor, ceil, log2, log10, ln, pow, sqrt, exp, REGEXP
 ";
 
 /// All tables and functions, for people and models.

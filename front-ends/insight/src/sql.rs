@@ -2,6 +2,7 @@
 //!
 //! Invariant: SQLite's authorizer decides what is allowed, never a look at the text.
 
+mod functions;
 mod times;
 mod tokens;
 mod virtual_table;
@@ -29,6 +30,8 @@ const REFUSED_FUNCTIONS: [&str; 2] = ["load_extension", "fts3_tokenizer"];
 /// SQLite's own tables that only take values apart.
 const JSON_TABLES: [&str; 2] = ["json_each", "json_tree"];
 const ONLY_SELECT: &str = "only one SELECT over the tables of the schema is allowed";
+
+type PathFunction = fn(&Tables, &str) -> Result<Option<String>>;
 
 /// What the callbacks of one statement share.
 pub(crate) struct StatementContext {
@@ -72,11 +75,11 @@ pub(crate) fn run(
             let values = (0..columns).map(|at| row.get_ref(at).map(to_json)).collect::<rusqlite::Result<_>>();
             send(WorkerMessage::Row(values.map_err(explain)?))?;
         } else if count >= COUNTED_ROWS_MAX {
-            return Ok(RowCount { rows: count, is_exact: false });
+            return Ok(RowCount { rows: count, is_exact: false, is_over_limit: false });
         }
         count += 1;
     }
-    Ok(RowCount { rows: count, is_exact: true })
+    Ok(RowCount { rows: count, is_exact: true, is_over_limit: false })
 }
 
 fn open(tables: &Arc<Tables>) -> rusqlite::Result<(Connection, Arc<StatementContext>)> {
@@ -115,21 +118,25 @@ fn authorize(request: AuthContext<'_>) -> Authorization {
 }
 
 fn add_functions(connection: &Connection, context: &Arc<StatementContext>) -> rusqlite::Result<()> {
-    connection.create_scalar_function("ancestor", 3, FunctionFlags::SQLITE_DETERMINISTIC, |call| {
-        let (path, top): (Option<String>, Option<String>) = (call.get(0)?, call.get(1)?);
-        let levels = call.get::<i64>(2)?.max(0) as usize;
-        Ok(path.zip(top).and_then(|(path, top)| text::ancestor(&path, &top, levels).map(str::to_owned)))
-    })?;
+    functions::add(connection)?;
     let dates = AssertUnwindSafe((Connection::open_in_memory()?, context.clone()));
     connection.create_scalar_function(times::FUNCTION, 1, FunctionFlags::SQLITE_DETERMINISTIC, move |call| {
         let (calendar, context) = &*dates;
         times::to_seconds(calendar, call.get(0)?).map_err(|error| context.fail(error))
     })?;
-    let context = AssertUnwindSafe(context.clone());
-    connection.create_scalar_function("sha256", 1, FunctionFlags::SQLITE_UTF8, move |call| {
-        let Some(path) = call.get::<Option<String>>(0)? else { return Ok(None) };
-        context.tables.sha256(&path).map_err(|error| context.fail(error))
-    })
+    let top = AssertUnwindSafe(context.clone());
+    connection.create_scalar_function("top_directory", 0, FunctionFlags::SQLITE_DETERMINISTIC, move |_| {
+        top.tables.top_directory().map_err(|error| top.fail(error))
+    })?;
+    let of_paths: [(_, PathFunction); 2] = [("sha256", Tables::sha256), ("link_target", Tables::link_target)];
+    for (name, function) in of_paths {
+        let context = AssertUnwindSafe(context.clone());
+        connection.create_scalar_function(name, 1, FunctionFlags::SQLITE_UTF8, move |call| {
+            let Some(path) = call.get::<Option<String>>(0)? else { return Ok(None) };
+            function(&context.tables, &path).map_err(|error| context.fail(error))
+        })?;
+    }
+    Ok(())
 }
 
 /// The statement to run, and the names that its columns have in the statement as it was written.
@@ -176,7 +183,7 @@ fn to_json(value: ValueRef<'_>) -> serde_json::Value {
         ValueRef::Null => serde_json::Value::Null,
         ValueRef::Integer(number) => number.into(),
         ValueRef::Real(number) => number.into(),
-        ValueRef::Text(bytes) => text::of_name(bytes).into(),
+        ValueRef::Text(bytes) => text::of_bytes(bytes).into(),
         ValueRef::Blob(bytes) => hex(bytes).into(),
     }
 }

@@ -14,7 +14,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::stream::{self, StreamExt, TryStreamExt};
+use futures::stream::{self, StreamExt};
 use pando_client::user_view::UserView;
 use pando_client::{Client, OpenMode};
 use pando_types::acl::READ;
@@ -28,11 +28,11 @@ use tokio::sync::{OnceCell, mpsc};
 
 use crate::connection::{self, unless_gone};
 use crate::error::{Result, failed};
-use crate::files::{self, FilePages};
+use crate::files::{self, FilePages, FileQuery, retain};
 use crate::job::QueryScope;
 use crate::limits::PAGES_AHEAD_MAX;
 use crate::text;
-use crate::tree::DirectoryTree;
+use crate::tree::{DirectoryTree, find_top};
 
 const NANOSECONDS: i64 = 1_000_000_000;
 /// The threads that receive and decode pages while SQLite works. Their stacks count as memory.
@@ -63,7 +63,6 @@ impl<K: Hash + Send + Sync, V: Send + Sync> KeyedRow for (K, V) {
 
 impl KeyedRow for files::FileRow {
     fn key(&self) -> impl Hash {
-        // Two different paths can have the same text, because bytes are escaped in it.
         (self.parent, &self.name)
     }
 }
@@ -185,15 +184,20 @@ impl Tables {
 
     async fn live_files(&self, is_contents: bool, request: &TableRequest) -> Result<FilePages> {
         let (asker, tree) = (self.asker().await?, self.tree().await?);
-        let (notes, storage) = (is_contents || request.uses(&["checksum"]), request.uses(&["storage"]));
+        let query = FileQuery {
+            filter: ScanFilter { has_note: is_contents, ..request.filter() },
+            notes: is_contents || request.uses(&["checksum"]),
+            storage: request.uses(&["storage"]),
+            first_names: request.uses(&["is_first"]),
+        };
         let of_path = || request.texts.get("path").and_then(|path| split(path)).map(|(directory, _)| directory);
-        if let Some(path) =
-            request.texts.get("directory").map(String::as_str).or_else(of_path).filter(|_| !notes && !storage)
-        {
-            let Some(directory) = tree.open_at(path) else { return Ok(stream::empty().boxed()) };
-            return Ok(without_directories(files::walk(asker, directory.attr.inode, directory.path.clone(), false)));
-        }
-        let pages = files::scan(asker, tree, ScanFilter { has_note: is_contents, ..request.filter() }, notes, storage);
+        let pages = match request.texts.get("directory").map(String::as_str).or_else(of_path) {
+            None => files::scan(asker, tree, query),
+            Some(path) => match tree.open_at(path) {
+                Some(directory) => files::list(asker, tree, directory.attr.inode, query),
+                None => stream::empty().boxed(),
+            },
+        };
         let has_format = |row: &files::FileRow| row.description.as_ref().is_some_and(|found| found.format.is_some());
         Ok(if is_contents { retain(pages, has_format) } else { pages })
     }
@@ -219,20 +223,35 @@ impl Tables {
         }))
     }
 
+    /// The path of the top directory.
+    pub fn top_directory(&self) -> Result<String> {
+        self.runtime.block_on(async { Ok(find_top(self.asker().await?, &self.scope()?.top).await?.0) })
+    }
+
+    /// A name that the asker can see, by its path as answers write it.
+    async fn find(&self, path: &str) -> Result<Option<NamedInode>> {
+        let (asker, tree) = (self.asker().await?, self.tree().await?);
+        let Some((directory, name)) = split(path) else { return Ok(None) };
+        let (Some(directory), Ok(name)) = (tree.open_at(directory), FileName::new(&text::to_name(name))) else {
+            return Ok(None);
+        };
+        Ok(asker.lookup(directory.attr.inode, &name, false).await?)
+    }
+
+    /// The text of a symbolic link that the asker can see.
+    pub fn link_target(&self, path: &str) -> Result<Option<String>> {
+        self.runtime.block_on(async {
+            let found = self.find(path).await?;
+            let Some(link) = found.filter(|found| found.attr.kind == FileKind::Symlink) else { return Ok(None) };
+            let target = unless_gone(self.asker().await?.readlink(link.attr.inode).await)?;
+            Ok(target.map(|target| text::of_name(&target)))
+        })
+    }
+
     /// The SHA-256 of a regular file that the asker can see and read.
     pub fn sha256(&self, path: &str) -> Result<Option<String>> {
         self.runtime.block_on(async {
-            let (asker, tree) = (self.asker().await?, self.tree().await?);
-            let Some((directory, name)) = split(path) else { return Ok(None) };
-            let Some(directory) = tree.open_at(directory) else { return Ok(None) };
-            let mut found = None;
-            for name in [name.as_bytes(), &text::to_name(name)].into_iter().filter_map(|name| FileName::new(name).ok())
-            {
-                if found.is_none() {
-                    found =
-                        asker.lookup::<NamedInode>(directory.attr.inode, &name, false).await?.map(|named| named.attr);
-                }
-            }
+            let (asker, found) = (self.asker().await?, self.find(path).await?.map(|named| named.attr));
             let Some(attr) = found.filter(|attr| attr.kind == FileKind::File) else { return Ok(None) };
             if !asker.may((&attr).into(), READ).await? {
                 return Ok(None);
@@ -263,14 +282,6 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn retain(pages: FilePages, keeps: fn(&files::FileRow) -> bool) -> FilePages {
-    let filter = move |mut rows: Vec<files::FileRow>| {
-        rows.retain(keeps);
-        rows
-    };
-    pages.map_ok(filter).boxed()
-}
-
 fn without_directories(pages: FilePages) -> FilePages {
     retain(pages, |row| row.attr.kind != FileKind::Directory)
 }
@@ -281,9 +292,7 @@ struct OwnerNames(Arc<Mutex<HashMap<u32, String>>>);
 
 impl OwnerNames {
     fn of(&self, uid: u32) -> Value {
-        let look_up =
-            || nix::unistd::User::from_uid(uid.into()).ok().flatten().map_or(uid.to_string(), |user| user.name);
-        Value::Text(self.0.lock().entry(uid).or_insert_with(look_up).clone())
+        Value::Text(self.0.lock().entry(uid).or_insert_with(|| text::user_name(uid)).clone())
     }
 }
 

@@ -17,10 +17,17 @@ use pando_types::{Attr, Errno, FileName, InodeId, Timestamp};
 use crate::connection::unless_gone;
 use crate::error::{Result, failed};
 use crate::job::TopDirectory;
-use crate::text;
+use crate::{names, text};
 
 /// The access that shows the names of a directory with their attributes.
 pub(crate) const LIST: u32 = READ | EXECUTE;
+/// A scan passes about this many names in the time that one more listing takes.
+const LISTING_COST: u64 = 100;
+/// A scan passes about this many names in the time that one is listed twice and read.
+const LISTED_NAME_COST: u64 = 4;
+/// A tree is listed up to this cost without asking how large the cluster is.
+const SMALL_COST_MAX: u64 = 40_000;
+const DIRECTORIES: ScanFilter = ScanFilter { directories: true, ..ScanFilter::FILES };
 
 pub(crate) struct TreeDirectory {
     pub path: Arc<str>,
@@ -35,6 +42,8 @@ pub(crate) struct TreeDirectory {
 
 pub(crate) struct DirectoryTree {
     pub directories: Vec<TreeDirectory>,
+    /// Its names are cheaper to list than to find in a scan.
+    pub is_small: bool,
     by_inode: HashMap<InodeId, usize>,
     by_path: HashMap<Arc<str>, usize>,
 }
@@ -42,28 +51,75 @@ pub(crate) struct DirectoryTree {
 impl DirectoryTree {
     pub async fn load(asker: &UserView, top: &TopDirectory) -> Result<DirectoryTree> {
         let (path, attr) = find_top(asker, top).await?;
-        let filter = ScanFilter { directories: true, ..ScanFilter::FILES };
+        let found = asker.directory_row(attr.inode).await?;
+        let found = found.ok_or_else(|| failed("the directory was removed; give another one"))?;
+        let mut tree = DirectoryTree {
+            directories: Vec::new(),
+            is_small: false,
+            by_inode: HashMap::new(),
+            by_path: HashMap::new(),
+        };
+        tree.add(asker, None, path, found).await?;
+        tree.is_small = attr.inode != asker.root() && tree.add_by_listing(asker).await?;
+        if !tree.is_small {
+            tree.add_by_scan(asker).await?;
+        }
+        Ok(tree)
+    }
+
+    /// Adds one level after the other. Gives up, and returns false, once a scan would cost less.
+    async fn add_by_listing(&mut self, asker: &UserView) -> Result<bool> {
+        let (mut done, mut cost, mut scan_cost) = (0, 0, None);
+        while done < self.directories.len() {
+            let level = self.open_inodes(done);
+            done = self.directories.len();
+            let (mut pages, mut rows) = (names::list(asker, level, true), Vec::new());
+            while let Some(page) = pages.try_next().await? {
+                cost += LISTING_COST + LISTED_NAME_COST * page.passed;
+                if cost > SMALL_COST_MAX && scan_cost.is_none() {
+                    scan_cost = Some(asker.inode_count().await?);
+                }
+                if scan_cost.is_some_and(|scan_cost| cost > scan_cost) {
+                    return Ok(false);
+                }
+                rows.extend(page.rows);
+            }
+            for NameRow { parent, name, found, .. } in asker.complete_names(rows, DIRECTORIES, true, false).await? {
+                let Some((at, found)) = self.position(parent).zip(found) else { continue };
+                self.add_child(asker, at, &name, found).await?;
+            }
+        }
+        Ok(true)
+    }
+
+    async fn add_by_scan(&mut self, asker: &UserView) -> Result<()> {
         let mut children: HashMap<InodeId, Vec<(FileName, InodeRow)>> = HashMap::new();
-        let mut pages = asker.scan(filter, true, false, |_| true);
+        let mut pages = asker.scan(DIRECTORIES, true, false, |_| true);
         while let Some(page) = pages.try_next().await? {
             for NameRow { parent, name, found, .. } in page {
                 children.entry(parent).or_default().extend(found.map(|found| (name, found)));
             }
         }
-        let found = asker.directory_row(attr.inode).await?;
-        let mut tree = DirectoryTree { directories: Vec::new(), by_inode: HashMap::new(), by_path: HashMap::new() };
-        tree.add(asker, None, path, found.ok_or_else(|| failed("the directory was removed; give another one"))?)
-            .await?;
         let mut at = 0;
-        while let Some(directory) = tree.directories.get(at) {
-            let path = directory.path.clone();
+        while let Some(directory) = self.directories.get(at) {
             for (name, row) in children.remove(&directory.attr.inode).filter(|_| directory.is_open).unwrap_or_default()
             {
-                tree.add(asker, Some(at), text::join(&path, &text::of_name(name.as_bytes())), row).await?;
+                self.add_child(asker, at, &name, row).await?;
             }
             at += 1;
         }
-        Ok(tree)
+        Ok(())
+    }
+
+    async fn add_child(&mut self, asker: &UserView, parent: usize, name: &FileName, row: InodeRow) -> Result<()> {
+        let path = text::join(&self.directories[parent].path, &text::of_name(name.as_bytes()));
+        self.add(asker, Some(parent), path, row).await
+    }
+
+    /// The open directories from a position on.
+    pub fn open_inodes(&self, from: usize) -> Vec<InodeId> {
+        let open = self.directories[from..].iter().filter(|directory| directory.is_open);
+        open.map(|directory| directory.attr.inode).collect()
     }
 
     async fn add(&mut self, asker: &UserView, parent: Option<usize>, path: String, row: InodeRow) -> Result<()> {
@@ -98,7 +154,7 @@ impl DirectoryTree {
 }
 
 /// Walks to the top like a mount. A missing directory and a closed one give the same error.
-async fn find_top(asker: &UserView, top: &TopDirectory) -> Result<(String, Attr)> {
+pub(crate) async fn find_top(asker: &UserView, top: &TopDirectory) -> Result<(String, Attr)> {
     let wanted = match top.start.filter(|start| *start != asker.root()) {
         Some(start) => asker.path_of(start).await?.join(&top.path),
         None => top.path.clone(),

@@ -70,7 +70,7 @@ fn run(job: WorkerJob, send: &mut dyn FnMut(WorkerMessage) -> Result<()>) -> Res
             let footer = base64::prelude::BASE64_STANDARD.decode(text).map_err(failed)?;
             let description = formats::parquet::describe(&footer).unwrap_or_else(|error| formats::damaged(&error));
             send(WorkerMessage::Row(vec![serde_json::to_value(description).map_err(failed)?]))?;
-            Ok(RowCount { rows: 1, is_exact: true })
+            Ok(RowCount { rows: 1, is_exact: true, is_over_limit: false })
         }
     }
 }

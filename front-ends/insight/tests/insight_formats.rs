@@ -2,13 +2,23 @@
 
 use std::io::{Cursor, Write};
 
-use pando_insight::formats::{FileDescription, parquet, pickle, pytorch, safetensors, webdataset};
+use base64::Engine;
+use pando_insight::formats::{self, FileDescription, FileFinding, parquet, pickle, pytorch, safetensors, webdataset};
 
 /// A dictionary with a float tensor of 2 x 300 under two names, as `torch.save` writes it.
 const PICKLE: &[u8] =
     b"\x80\x02}q\x00(X\x01\x00\x00\x00actorch._utils\n_rebuild_tensor_v2\nq\x01((X\x07\x00\x00\x00storage\
     ctorch\nFloatStorage\nX\x01\x00\x00\x000X\x03\x00\x00\x00cpuMX\x02tQK\x00K\x02M,\x01\x86M,\x01K\x01\x86\x89}tq\x02R\
     X\x01\x00\x00\x00bh\x01h\x02Ru.";
+
+/// By pyarrow: a file with one column and two rows.
+const ARROW: &str = "\
+    QVJST1cxAAD/////eAAAABAAAAAAAAoADAAGAAUACAAKAAAAAAEEAAwAAAAIAAgAAAAEAAgAAAAEAAAAAQAAABQAAAAQABQACAAGAAcADAAA\
+    ABAAEAAAAAAAAQIQAAAAHAAAAAQAAAAAAAAAAQAAAGEAAAAIAAwACAAHAAgAAAAAAAABQAAAAP////+IAAAAFAAAAAAAAAAMABYABgAFAAgA\
+    DAAMAAAAAAMEABgAAAAQAAAAAAAAAAAACgAYAAwABAAIAAoAAAA8AAAAEAAAAAIAAAAAAAAAAAAAAAIAAAAAAAAAAAAAAAAAAAAAAAAAAAAA\
+    AAAAAAAQAAAAAAAAAAAAAAABAAAAAgAAAAAAAAAAAAAAAAAAAAEAAAAAAAAAAgAAAAAAAAD/////AAAAABAAAAAMABQABgAIAAwAEAAMAAAA\
+    AAAEADQAAAAkAAAABAAAAAEAAACIAAAAAAAAAJAAAAAAAAAAEAAAAAAAAAAAAAAACAAIAAAABAAIAAAABAAAAAEAAAAUAAAAEAAUAAgABgAH\
+    AAwAAAAQABAAAAAAAAECEAAAABwAAAAEAAAAAAAAAAEAAABhAAAACAAMAAgABwAIAAAAAAAAAUAAAACgAAAAQVJST1cx";
 
 fn safetensors_file(header: &str, data_bytes: usize) -> Vec<u8> {
     [&(header.len() as u64).to_le_bytes(), header.as_bytes(), &vec![0; data_bytes]].concat()
@@ -79,12 +89,44 @@ fn large_tar_is_estimated_unless_it_is_read_whole() {
 }
 
 #[test]
-fn long_values_are_left_out_of_a_note() {
-    let long = FileDescription { rows: Some(7), columns: Some(vec!["column".into(); 1000]), ..Default::default() };
-    assert_eq!(
-        serde_json::from_str::<FileDescription>(&long.to_note()).unwrap(),
-        FileDescription { columns: None, ..long }
-    );
+fn longest_values_are_left_out_of_a_note() {
+    let stored = |whole: FileDescription| serde_json::from_str::<FileDescription>(&whole.to_note()).unwrap();
+    let wide =
+        stored(FileDescription { rows: Some(7), columns: Some(vec!["column".into(); 1000]), ..Default::default() });
+    assert_eq!((wide.rows, wide.remark.is_some()), (Some(7), true));
+    assert!((400..456).contains(&wide.columns.unwrap().len()));
+    let metadata = Some(serde_json::json!({ "config": "x".repeat(5000), "format": "pt" }));
+    let long = stored(FileDescription { metadata, ..Default::default() });
+    assert_eq!(long.metadata, Some(serde_json::json!({ "format": "pt" })));
+}
+
+fn examine(bytes: &[u8]) -> Option<FileDescription> {
+    match formats::examine(&mut Cursor::new(bytes), bytes.len() as u64, None, true) {
+        FileFinding::Described(_, found) => Some(*found),
+        FileFinding::Unknown | FileFinding::ParquetFooter(_) => None,
+    }
+}
+
+/// Small sound files of the formats that have no other sample here.
+fn further_files() -> [Vec<u8>; 5] {
+    let number = |number: u64| number.to_le_bytes().to_vec();
+    let key = [number(1), b"k\x09\0\0\0\x08\0\0\0".to_vec(), number(1), number(1), b"v".to_vec()].concat();
+    let tensor = [number(1), b"t\x01\0\0\0".to_vec(), number(2), vec![0; 12]].concat();
+    let gguf = [b"GGUF\x03\0\0\0".to_vec(), number(1), number(1), key, tensor, vec![0; 40]].concat();
+    let magic = b"\x80\x02\x8a\x0a\x6c\xfc\x9c\x46\xf9\x20\x6a\xa8\x50\x19.\x80\x02K\x01.\x80\x02}.";
+    [
+        gguf,
+        [magic, PICKLE, &[0; 2400]].concat(),
+        b"\x93NUMPY\x01\0\x1f\0{'descr': '<i2', 'shape': (2,)}1234".to_vec(),
+        b"{\"a\": 1}\n{\"b\": [2]}\n".to_vec(),
+        base64::prelude::BASE64_STANDARD.decode(ARROW).expect("the constant is base64"),
+    ]
+}
+
+#[test]
+fn samples_for_random_damage_are_sound() {
+    let numbers = further_files().map(|bytes| examine(&bytes).and_then(|found| found.parameters.or(found.rows)));
+    assert_eq!(numbers, [2, 600, 2, 2, 2].map(Some));
 }
 
 #[test]
@@ -92,8 +134,9 @@ fn random_damage_never_panics() {
     let tensors =
         safetensors_file(r#"{"__metadata__":{"a":"b"},"w":{"dtype":"I8","shape":[4],"data_offsets":[0,4]}}"#, 4);
     let whole = [PICKLE.to_vec(), pytorch_file(), tar_file(2, 10), tensors, b"PAR1footer\x06\0\0\0PAR1".to_vec()];
+    let whole = [whole, further_files()].concat();
     let (mut random, mut described) = (fastrand::Rng::with_seed(1), 0);
-    for round in 0..30_000 {
+    for round in 0..60_000 {
         let mut bytes = whole[round % whole.len()].clone();
         for _ in 0..random.usize(1..4) * random.usize(1..8) {
             let at = random.usize(..bytes.len());
@@ -104,6 +147,7 @@ fn random_damage_never_panics() {
                 _ => bytes[at] = random.u8(..),
             }
         }
+        assert!(examine(&bytes).is_none_or(|found| found.to_note().len() <= 4096));
         described += describe_as_all(&bytes).iter().inspect(|found| assert!(found.to_note().len() <= 4096)).count();
     }
     assert!(described > 100, "the damage must leave some files readable");

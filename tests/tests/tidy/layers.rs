@@ -109,10 +109,12 @@ pub const LAYERS: &[Layer] = &[
         imports: "client types",
         floors: &[
             "ask chart mcp reading worker",
+            "place",
             "runner sql",
             "tables",
             "files",
             "tree",
+            "names",
             "connection formats reports",
             "job",
             "error limits schema text",

@@ -1,46 +1,65 @@
-//! Finds the tensors in a pickle by reading its opcodes as data. Nothing is imported or called.
+//! Reads the opcodes of a pickle as data. Nothing is imported or called.
 //!
-//! Invariants: the work is linear in the input. A value is a number, a slice of the input, or the
-//! position of a short tuple in a table, so nothing is nested or copied.
+//! Not here: what the values mean (`tensors.rs`). Invariants: the work is linear in the input. A
+//! value is a number, a slice of the input, or a position in a table, so nothing is nested or
+//! copied.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::io;
 
-use super::{FileDescription, invalid};
+use super::{FileDescription, invalid, tensors, unsupported};
 
-/// Longer tuples are neither shapes nor the arguments of a tensor.
-const TUPLE_ITEMS_MAX: usize = 16;
 /// The opcodes of a pickle, which bound its memory. A tensor takes about 30.
 const OPCODES_MAX: usize = 4 << 20;
-/// Longer texts are neither keys of storages nor names of classes.
-const TEXT_BYTES_MAX: usize = 128;
-
-/// PyTorch's names of storages and types, and those of safetensors.
-const TYPES: [(&str, &str, &str); 14] = [
-    ("DoubleStorage", "float64", "F64"),
-    ("FloatStorage", "float32", "F32"),
-    ("HalfStorage", "float16", "F16"),
-    ("BFloat16Storage", "bfloat16", "BF16"),
-    ("LongStorage", "int64", "I64"),
-    ("IntStorage", "int32", "I32"),
-    ("ShortStorage", "int16", "I16"),
-    ("CharStorage", "int8", "I8"),
-    ("ByteStorage", "uint8", "U8"),
-    ("BoolStorage", "bool", "BOOL"),
-    ("ComplexFloatStorage", "complex64", "C64"),
-    ("", "uint16", "U16"),
-    ("", "float8_e4m3fn", "F8_E4M3"),
-    ("", "float8_e5m2", "F8_E5M2"),
-];
+/// Longer texts are neither keys nor names of classes.
+const TEXT_BYTES_MAX: usize = 256;
+/// An object has few fields, so only its first children are searched for a key.
+const FIELDS_MAX: usize = 16;
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
-enum PickleItem<'a> {
+pub(super) enum PickleItem<'a> {
     Number(u64),
     Text(&'a [u8]),
     /// A class or function, without its module.
     Global(&'a [u8]),
-    Tuple(usize),
+    Node(usize),
     Other,
+}
+
+impl PickleItem<'_> {
+    pub fn number(self) -> Option<u64> {
+        if let PickleItem::Number(number) = self { Some(number) } else { None }
+    }
+}
+
+/// A tuple, list or dictionary, or the result of a call, whose first child has its arguments.
+pub(super) struct PickleNode<'a> {
+    /// What was called; otherwise empty.
+    pub class: &'a [u8],
+    /// Each with its key, if that is a text.
+    pub children: Vec<(&'a [u8], PickleItem<'a>)>,
+}
+
+impl<'a> PickleNode<'a> {
+    pub fn child(&self, key: &[u8]) -> Option<PickleItem<'a>> {
+        self.children.iter().take(FIELDS_MAX).find(|child| child.0 == key).map(|child| child.1)
+    }
+}
+
+/// The values of a pickle. They may refer to each other in circles.
+pub(super) struct PickleGraph<'a> {
+    pub nodes: Vec<PickleNode<'a>>,
+    pub root: PickleItem<'a>,
+}
+
+impl<'a> PickleGraph<'a> {
+    pub fn node(&self, item: PickleItem<'a>) -> Option<&PickleNode<'a>> {
+        if let PickleItem::Node(at) = item { self.nodes.get(at) } else { None }
+    }
+
+    pub fn nth(&self, item: PickleItem<'a>, position: usize) -> Option<PickleItem<'a>> {
+        self.node(item)?.children.get(position).map(|child| child.1)
+    }
 }
 
 #[derive(Default)]
@@ -49,24 +68,26 @@ struct PickleReader<'a> {
     stack: Vec<PickleItem<'a>>,
     marks: Vec<usize>,
     memo: HashMap<u64, PickleItem<'a>>,
-    tuples: Vec<Vec<PickleItem<'a>>>,
-    /// Storage, offset and shape of each tensor, so that tied weights count once.
-    seen: HashSet<(PickleItem<'a>, PickleItem<'a>, Vec<u64>)>,
-    description: FileDescription,
+    nodes: Vec<PickleNode<'a>>,
 }
 
 /// The tensors of a pickle of protocol 2 to 5.
-pub fn describe(bytes: &[u8]) -> io::Result<FileDescription> {
-    let mut reader = PickleReader { input: bytes, description: FileDescription::of_no_tensors(), ..Default::default() };
+pub fn describe(mut bytes: &[u8]) -> io::Result<FileDescription> {
+    Ok(tensors::count(&read(&mut bytes)?)?.0)
+}
+
+/// Reads one pickle, and leaves the bytes after it in `input`.
+pub(super) fn read<'a>(input: &mut &'a [u8]) -> io::Result<PickleGraph<'a>> {
+    let mut reader = PickleReader { input, ..Default::default() };
     for _ in 0..OPCODES_MAX {
-        match reader.take(1).map(|opcode| opcode[0]) {
-            Some(b'.') => return Ok(reader.description),
-            opcode => {
-                opcode.and_then(|opcode| reader.step(opcode)).ok_or_else(|| invalid("its pickle cannot be read"))?
-            }
+        let opcode = reader.take(1).map(|opcode| opcode[0]);
+        if opcode == Some(b'.') {
+            *input = reader.input;
+            return Ok(PickleGraph { root: reader.stack.pop().unwrap_or(PickleItem::Other), nodes: reader.nodes });
         }
+        opcode.and_then(|opcode| reader.step(opcode)).ok_or_else(|| invalid("its pickle cannot be read"))?;
     }
-    Err(invalid("its pickle is too large"))
+    Err(unsupported("its pickle is too large"))
 }
 
 impl<'a> PickleReader<'a> {
@@ -98,12 +119,21 @@ impl<'a> PickleReader<'a> {
         self.pop(self.stack.len().checked_sub(mark)?)
     }
 
-    fn tuple(&mut self, items: Vec<PickleItem<'a>>) -> PickleItem<'a> {
-        if items.len() > TUPLE_ITEMS_MAX {
-            return PickleItem::Other;
-        }
-        self.tuples.push(items);
-        PickleItem::Tuple(self.tuples.len() - 1)
+    fn node(&mut self, class: PickleItem<'a>, items: &[PickleItem<'a>]) -> PickleItem<'a> {
+        let class = if let PickleItem::Global(name) = class { name } else { b"" };
+        self.nodes.push(PickleNode { class, children: items.iter().map(|item| (b"".as_slice(), *item)).collect() });
+        PickleItem::Node(self.nodes.len() - 1)
+    }
+
+    /// Adds values to the top of the stack. With a `stride` of 2, each comes after its key.
+    fn fill(&mut self, items: &[PickleItem<'a>], stride: usize) -> Option<()> {
+        let PickleItem::Node(at) = *self.stack.last()? else { return Some(()) };
+        let child = |pair: &[PickleItem<'a>]| match *pair {
+            [PickleItem::Text(key), value] => (key, value),
+            _ => (b"".as_slice(), pair[stride - 1]),
+        };
+        self.nodes[at].children.extend(items.chunks_exact(stride).map(child));
+        Some(())
     }
 
     fn remember(&mut self, key: u64) -> Option<()> {
@@ -123,9 +153,12 @@ impl<'a> PickleReader<'a> {
             }
             b'q' | b'r' => return self.number(if opcode == b'q' { 1 } else { 4 }).and_then(|key| self.remember(key)),
             0x94 => return self.remember(self.memo.len() as u64),
-            b'0' | b'a' | b'b' => return self.pop(1).map(drop),
-            b's' => return self.pop(2).map(drop),
-            b'1' | b'e' | b'u' | 0x90 => return self.pop_to_mark().map(drop),
+            b'0' => return self.pop(1).map(drop),
+            b'1' => return self.pop_to_mark().map(drop),
+            b'a' | b'b' => return self.pop(1).and_then(|items| self.fill(&items, 1)),
+            b's' => return self.pop(2).and_then(|items| self.fill(&items, 2)),
+            b'e' | 0x90 => return self.pop_to_mark().and_then(|items| self.fill(&items, 1)),
+            b'u' => return self.pop_to_mark().and_then(|items| self.fill(&items, 2)),
             // A persistent id stays the tuple that it is.
             b'Q' => return Some(()),
             b'h' | b'j' => {
@@ -145,43 +178,17 @@ impl<'a> PickleReader<'a> {
             b'U' | b'C' | 0x8c => self.text(1)?,
             b'X' | b'T' | b'B' | 0x8b => self.text(4)?,
             0x8d | 0x8e | 0x96 => self.text(8)?,
-            b'N' | b']' | b'}' | 0x88 | 0x89 | 0x8f => Other,
+            b'N' | 0x88 | 0x89 => Other,
             b'c' => self.line().and_then(|_| self.line()).map(Global)?,
             0x93 => self.pop(2).map(|names| if let Text(name) = names[1] { Global(name) } else { Other })?,
-            b')' => self.tuple(Vec::new()),
-            b't' => self.pop_to_mark().map(|items| self.tuple(items))?,
-            0x85..=0x87 => self.pop(usize::from(opcode - 0x84)).map(|items| self.tuple(items))?,
-            b'l' | b'd' | 0x91 => self.pop_to_mark().map(|_| Other)?,
-            0x81 => self.pop(2).map(|_| Other)?,
-            0x92 => self.pop(3).map(|_| Other)?,
-            b'R' => self.pop(2).and_then(|call| self.note_call(call[0], call[1])).map(|()| Other)?,
+            b')' | b']' | b'}' | 0x8f => self.node(Other, &[]),
+            b't' | b'l' | b'd' | 0x91 => self.pop_to_mark().map(|items| self.node(Other, &items))?,
+            0x85..=0x87 => self.pop(usize::from(opcode - 0x84)).map(|items| self.node(Other, &items))?,
+            b'R' | 0x81 => self.pop(2).map(|call| self.node(call[0], &call[1..]))?,
+            0x92 => self.pop(3).map(|call| self.node(call[0], &call[1..]))?,
             _ => return None,
         };
         self.stack.push(item);
         Some(())
-    }
-
-    fn items(&self, item: PickleItem<'a>) -> Option<&[PickleItem<'a>]> {
-        if let PickleItem::Tuple(at) = item { Some(&self.tuples[at]) } else { None }
-    }
-
-    /// The arguments of a tensor are its storage, offset and shape, and in version 3 its type.
-    fn note_call(&mut self, function: PickleItem<'a>, arguments: PickleItem<'a>) -> Option<()> {
-        let has_type = match function {
-            PickleItem::Global(b"_rebuild_tensor" | b"_rebuild_tensor_v2" | b"_rebuild_qtensor") => false,
-            PickleItem::Global(b"_rebuild_tensor_v3") => true,
-            _ => return Some(()),
-        };
-        let arguments = self.items(arguments)?;
-        let storage = self.items(*arguments.first()?)?;
-        let PickleItem::Global(name) = *(if has_type { arguments.get(6) } else { storage.get(1) })? else {
-            return None;
-        };
-        let name = str::from_utf8(name).ok().filter(|name| !name.is_empty())?;
-        let kind = TYPES.iter().find(|names| name == names.0 || name == names.1).map_or(name, |names| names.2);
-        let length = |item: &PickleItem<'_>| if let PickleItem::Number(length) = item { Some(*length) } else { None };
-        let shape: Vec<u64> = self.items(*arguments.get(2)?)?.iter().map(length).collect::<Option<_>>()?;
-        let identity = (*storage.get(2)?, arguments[1], shape.clone());
-        if self.seen.insert(identity) { self.description.add_tensor(kind, shape).ok() } else { Some(()) }
     }
 }

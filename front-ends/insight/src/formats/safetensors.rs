@@ -6,7 +6,7 @@ use std::io::{self, Read, Seek};
 use serde::Deserialize;
 use serde::de::{Deserializer as _, MapAccess, Visitor};
 
-use super::{FileDescription, invalid, read_at};
+use super::{FileDescription, cut_short, read_at, unsupported};
 use crate::limits::HEADER_BYTES_MAX;
 
 #[derive(Deserialize)]
@@ -44,8 +44,11 @@ impl<'de> Visitor<'de> for WholeHeader {
 /// Fails also if the file is shorter than its header says.
 pub fn describe(file: &mut (impl Read + Seek), size: u64) -> io::Result<FileDescription> {
     let length = u64::from_le_bytes(read_at(file, 0, 8)?.try_into().expect("8 bytes were read"));
+    if length > size.saturating_sub(8) {
+        return Err(cut_short());
+    }
     if length > HEADER_BYTES_MAX {
-        return Err(invalid("its header is too large"));
+        return Err(unsupported("its header is too large"));
     }
     let bytes = read_at(file, 8, length)?;
     let mut parser = serde_json::Deserializer::from_slice(&bytes);
@@ -55,7 +58,7 @@ pub fn describe(file: &mut (impl Read + Seek), size: u64) -> io::Result<FileDesc
     description.metadata = header.metadata.map(serde_json::to_value).transpose()?;
     for tensor in header.tensors.into_values() {
         if tensor.data_offsets.1 > size.saturating_sub(8 + length) {
-            return Err(invalid("the file is cut short"));
+            return Err(cut_short());
         }
         description.add_tensor(&tensor.dtype, tensor.shape)?;
     }

@@ -7,7 +7,6 @@ use futures::stream::TryStreamExt;
 use pando_client::checkpoint::MARKER_FILE;
 use pando_client::checkpoint::order::{NewerCount, ORIGINAL_ATTRIBUTE, split_step};
 use pando_types::limits::CLOCK_STANDSTILL_MAX_MS;
-use pando_types::request::ScanFilter;
 use pando_types::{FileKind, InodeId, Timestamp, XattrName};
 use rusqlite::types::Value;
 
@@ -15,6 +14,7 @@ use super::checkpoint_order::{CheckpointAge, count_newer};
 use super::usage::{UsageSum, server_sums};
 use super::{RowPages, TableRequest, Tables, count, file_cells, one_page, seconds, string};
 use crate::error::Result;
+use crate::files::{self, FileQuery};
 use crate::tree::TreeDirectory;
 
 /// What trainers call their checkpoints, before the number and without separators.
@@ -67,30 +67,28 @@ async fn add_names(tables: &Tables, all: &mut [DirectoryTotals]) -> Result<()> {
     // For each file with several names: the last read in any of its directories, and its names.
     let mut linked_read_at = HashMap::<InodeId, Option<Timestamp>>::new();
     let mut linked_names = Vec::new();
-    let open = tree.clone();
-    let is_open = move |parent| open.open(parent).is_some();
-    let mut pages = tables.asker().await?.scan(ScanFilter::FILES, false, false, is_open);
+    let mut pages = files::scan(tables.asker().await?, tree, FileQuery::ALL);
     while let Some(page) = pages.try_next().await? {
         for rows in page.chunk_by(|a, b| a.parent == b.parent) {
             let Some(at) = tree.position(rows[0].parent) else { continue };
             let totals = &mut all[at];
-            for (row, found) in rows.iter().filter_map(|row| Some((row, row.found.as_ref()?))) {
-                if found.attr.nlink == 1 || !linked_read_at.contains_key(&row.inode) {
-                    totals.own.add(UsageSum::of(&found.attr));
+            for row in rows {
+                if row.is_first {
+                    totals.own.add(UsageSum::of(&row.attr));
                 }
-                if found.attr.nlink != 1 {
-                    let read_at = linked_read_at.entry(row.inode).or_default();
+                if row.has_links() {
+                    let read_at = linked_read_at.entry(row.attr.inode).or_default();
                     *read_at = tree.directories[at].read_at.max(*read_at);
-                    linked_names.push((at, row.inode));
+                    linked_names.push((at, row.attr.inode));
                 }
                 // `tar x` and `cp -a` set an old mtime, but no program can set the ctime.
-                totals.files_used_at = totals.files_used_at.max(Some(found.attr.ctime));
-                totals.written_at = totals.written_at.max(Some(found.attr.mtime));
+                totals.files_used_at = totals.files_used_at.max(Some(row.attr.ctime));
+                totals.written_at = totals.written_at.max(Some(row.attr.mtime));
                 if row.name.as_bytes() == MARKER_FILE.as_bytes() {
-                    totals.published_at = Some(found.attr.mtime);
-                    totals.marker = Some(row.inode);
+                    totals.published_at = Some(row.attr.mtime);
+                    totals.marker = Some(row.attr.inode);
                 } else {
-                    totals.has_content |= found.attr.kind == FileKind::File && found.attr.allocated > 0;
+                    totals.has_content |= row.attr.kind == FileKind::File && row.attr.allocated > 0;
                 }
             }
         }

@@ -91,6 +91,6 @@ pub(super) async fn walk(tables: &Tables, wanted: &str) -> Result<(Option<(Arc<s
     let asker = tables.asker().await?;
     let entered = unless_gone(asker.enter_snapshot(snapshot.directory, &snapshot.name).await)?;
     let Some(top) = entered.ok_or_else(absent)? else { return Ok((None, stream::empty().boxed())) };
-    let pages = files::walk(asker, top.inode, snapshot.directory_path.clone(), true);
+    let pages = files::walk(asker, top.inode, snapshot.directory_path.clone());
     Ok((Some((snapshot.directory_path.clone(), top)), pages))
 }

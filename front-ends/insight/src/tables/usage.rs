@@ -6,13 +6,13 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use futures::stream::TryStreamExt;
-use pando_types::request::{InodeSum, ScanFilter, SumKey};
+use pando_types::request::{InodeSum, SumKey};
 use pando_types::{Attr, FileKind};
 use rusqlite::types::Value;
 
 use super::{RowPages, TableRequest, Tables, count, kind_name, one_page, snapshots, string};
 use crate::error::Result;
-use crate::files::{self, FilePages};
+use crate::files::{self, FilePages, FileQuery};
 use crate::job::TopDirectory;
 use crate::text;
 
@@ -91,7 +91,7 @@ pub(super) async fn read(tables: &Tables, request: &TableRequest, is_snapshot: b
             Some(sums) => sums.into_iter().for_each(|(at, key, sum)| {
                 usage.add(&tree.directories[at].path, (key.uid, key.gid, key.kind), b"", sum);
             }),
-            None => usage.add_pages(files::scan(tables.asker().await?, tree, ScanFilter::FILES, false, false)).await?,
+            None => usage.add_pages(files::scan(tables.asker().await?, tree, FileQuery::ALL)).await?,
         }
     }
     let owners = tables.owners.clone();
