@@ -166,7 +166,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn topic_that_hangs_keeps_its_reading_and_delays_no_other() {
-        let (panels, cluster) = (Panels::new(), FailingCluster::default());
+        let panels = Panels::new();
+        let cluster = FailingCluster::default();
         let check = async {
             sleep(Duration::from_secs(61)).await;
             let count = |topic: Topic| cluster.0[topic as usize].load(Ordering::Relaxed);

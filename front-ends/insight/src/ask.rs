@@ -65,7 +65,8 @@ struct ModelReply {
 impl ModelEndpoint {
     /// Asks for a statement. One that fails the check goes back with its error.
     pub async fn choose(&self, runner: &QueryRunner, place: &QueryPlace, question: &str) -> Result<ModelChoice> {
-        let (mut messages, mut last) = (instructions(place), String::new());
+        let mut messages = instructions(place);
+        let mut last = String::new();
         messages.push(message("user", &place.without_mount_point(question)));
         for _ in 0..MODEL_TRIES_MAX {
             let reply = self.complete(&messages, Some(reply_format())).await?;

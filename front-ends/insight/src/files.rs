@@ -71,10 +71,12 @@ impl FileQuery {
 
 /// The files of a tree.
 pub(crate) fn scan(asker: &UserView, tree: &Arc<DirectoryTree>, query: FileQuery) -> FilePages {
-    let (asker, tree) = (asker.clone(), tree.clone());
+    let asker = asker.clone();
+    let tree = tree.clone();
     let FileQuery { filter, notes, storage, first_names } = query;
     let read = move || {
-        let (open, filter) = (tree.clone(), filter.clone());
+        let open = tree.clone();
+        let filter = filter.clone();
         let names = match tree.is_small {
             true => names::read(&asker, tree.open_inodes(0), filter, notes, storage),
             false => asker.scan(filter, notes, storage, move |parent| open.open(parent).is_some()).err_into().boxed(),
@@ -93,7 +95,9 @@ pub(crate) fn list(asker: &UserView, tree: &Arc<DirectoryTree>, directory: Inode
     }
     // Only the whole tree shows which name of a file with links is the first.
     let has_links = Arc::new(AtomicBool::new(false));
-    let (asker, tree, needs_tree) = (asker.clone(), tree.clone(), has_links.clone());
+    let asker = asker.clone();
+    let tree = tree.clone();
+    let needs_tree = has_links.clone();
     let plain = retain(pages, move |row| {
         has_links.fetch_or(row.has_links(), Ordering::Relaxed);
         !row.has_links()
@@ -115,7 +119,8 @@ pub(crate) fn retain(pages: FilePages, keeps: impl Fn(&FileRow) -> bool + Send +
 }
 
 fn convert(asker: &UserView, tree: &Arc<DirectoryTree>, names: NamePages) -> FilePages {
-    let (asker, tree) = (asker.clone(), tree.clone());
+    let asker = asker.clone();
+    let tree = tree.clone();
     let convert = move |rows| {
         let (asker, tree) = (asker.clone(), tree.clone());
         async move { to_files(&asker, &tree, rows).await }

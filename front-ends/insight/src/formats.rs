@@ -59,7 +59,8 @@ pub struct FileDescription {
 
 impl FileDescription {
     fn of_no_tensors() -> FileDescription {
-        let (none, types) = (Some(0), Some(BTreeMap::new()));
+        let none = Some(0);
+        let types = Some(BTreeMap::new());
         FileDescription { tensors: none, parameters: none, model_parameters: none, types, ..Default::default() }
     }
 

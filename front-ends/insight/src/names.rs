@@ -68,7 +68,8 @@ pub(crate) fn read(
     let pages = list(asker, directories, filter.directories).ready_chunks(REQUESTS_MAX);
     let asker = asker.clone();
     let complete = move |pages: Vec<Result<ListedNames>>| {
-        let (asker, filter) = (asker.clone(), filter.clone());
+        let asker = asker.clone();
+        let filter = filter.clone();
         async move {
             let pages: Vec<ListedNames> = pages.into_iter().collect::<Result<_>>()?;
             let rows = pages.into_iter().flat_map(|page| page.rows).collect();

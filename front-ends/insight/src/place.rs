@@ -40,7 +40,8 @@ impl QueryPlace {
     /// Some sentences for a model.
     pub(crate) fn describe(&self) -> String {
         let quoted = |name: &str| text::visible_json(&json!(name));
-        let (top, owner) = (quoted(&self.top), quoted(&self.owner));
+        let top = quoted(&self.top);
+        let owner = quoted(&self.owner);
         let mut sentences = format!("The tables have only the directory {top}. The asker is the owner {owner}.");
         if let Some(local) = self.local.as_deref().filter(|local| *local != self.top) {
             sentences += &format!(" On the asker's machine, {top} has the path {}.", quoted(local));
@@ -52,9 +53,11 @@ impl QueryPlace {
     pub(crate) fn without_mount_point(&self, words: &str) -> String {
         let Some(local) = self.local.as_deref().filter(|local| *local != "/") else { return words.into() };
         let is_in_name = |letter: char| letter.is_alphanumeric() || "_-".contains(letter);
-        let (mut changed, mut done) = (String::new(), 0);
+        let mut changed = String::new();
+        let mut done = 0;
         for (at, _) in words.match_indices(local) {
-            let (before, after) = (&words[..at], &words[at + local.len()..]);
+            let before = &words[..at];
+            let after = &words[at + local.len()..];
             if before.ends_with(is_in_name) || after.trim_start_matches('.').starts_with(is_in_name) {
                 continue;
             }
@@ -87,7 +90,8 @@ mod tests {
 
     #[test]
     fn only_whole_paths_lose_their_mount_point() {
-        let (owner, now) = (String::new(), String::new());
+        let owner = String::new();
+        let now = String::new();
         let place = QueryPlace { top: "/".into(), local: Some("/mnt/p".into()), owner, now };
         let changed = place.without_mount_point("'/mnt/p/a', /mnt/pp, /x/mnt/p, /mnt/p.old or /mnt/p.");
         assert_eq!(changed, "'/a', /mnt/pp, /x/mnt/p, /mnt/p.old or /.");

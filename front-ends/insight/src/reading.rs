@@ -148,7 +148,8 @@ async fn read_file(
         window: (0, Vec::new()),
         failure: None,
     };
-    let (named, runner) = (FileFormat::of_name(row.name.as_bytes()), runner.clone());
+    let named = FileFormat::of_name(row.name.as_bytes());
+    let runner = runner.clone();
     let description = tokio::task::spawn_blocking(move || file.describe(named, &runner, options)).await;
     client.release(handle).await;
     Ok(Some((opened.attr.version, description.map_err(failed)??)))

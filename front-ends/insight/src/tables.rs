@@ -183,7 +183,8 @@ impl Tables {
     }
 
     async fn live_files(&self, is_contents: bool, request: &TableRequest) -> Result<FilePages> {
-        let (asker, tree) = (self.asker().await?, self.tree().await?);
+        let asker = self.asker().await?;
+        let tree = self.tree().await?;
         let query = FileQuery {
             filter: ScanFilter { has_note: is_contents, ..request.filter() },
             notes: is_contents || request.uses(&["checksum"]),
@@ -230,7 +231,8 @@ impl Tables {
 
     /// A name that the asker can see, by its path as answers write it.
     async fn find(&self, path: &str) -> Result<Option<NamedInode>> {
-        let (asker, tree) = (self.asker().await?, self.tree().await?);
+        let asker = self.asker().await?;
+        let tree = self.tree().await?;
         let Some((directory, name)) = split(path) else { return Ok(None) };
         let (Some(directory), Ok(name)) = (tree.open_at(directory), FileName::new(&text::to_name(name))) else {
             return Ok(None);
@@ -251,7 +253,8 @@ impl Tables {
     /// The SHA-256 of a regular file that the asker can see and read.
     pub fn sha256(&self, path: &str) -> Result<Option<String>> {
         self.runtime.block_on(async {
-            let (asker, found) = (self.asker().await?, self.find(path).await?.map(|named| named.attr));
+            let asker = self.asker().await?;
+            let found = self.find(path).await?.map(|named| named.attr);
             let Some(attr) = found.filter(|attr| attr.kind == FileKind::File) else { return Ok(None) };
             if !asker.may((&attr).into(), READ).await? {
                 return Ok(None);

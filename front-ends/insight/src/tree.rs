@@ -69,11 +69,14 @@ impl DirectoryTree {
 
     /// Adds one level after the other. Gives up, and returns false, once a scan would cost less.
     async fn add_by_listing(&mut self, asker: &UserView) -> Result<bool> {
-        let (mut done, mut cost, mut scan_cost) = (0, 0, None);
+        let mut done = 0;
+        let mut cost = 0;
+        let mut scan_cost = None;
         while done < self.directories.len() {
             let level = self.open_inodes(done);
             done = self.directories.len();
-            let (mut pages, mut rows) = (names::list(asker, level, true), Vec::new());
+            let mut pages = names::list(asker, level, true);
+            let mut rows = Vec::new();
             while let Some(page) = pages.try_next().await? {
                 cost += LISTING_COST + LISTED_NAME_COST * page.passed;
                 if cost > SMALL_COST_MAX && scan_cost.is_none() {

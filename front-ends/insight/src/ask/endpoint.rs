@@ -168,7 +168,8 @@ impl ModelEndpoint {
         if let Some(key) = &self.key {
             request = request.bearer_auth(key);
         }
-        let (mut response, mut bytes) = (request.send().await.map_err(unreachable)?, Vec::new());
+        let mut response = request.send().await.map_err(unreachable)?;
+        let mut bytes = Vec::new();
         while let Some(chunk) = response.chunk().await.map_err(unreachable)? {
             bytes.extend_from_slice(&chunk);
             if bytes.len() > REPLY_BYTES_MAX {

@@ -90,7 +90,8 @@ mod tests {
     use super::*;
 
     fn row((name, inode, nlink, is_first): (&str, u64, u32, bool)) -> FileRow {
-        let (inode, time) = (InodeId(inode), Timestamp(0));
+        let inode = InodeId(inode);
+        let time = Timestamp(0);
         let attr = Attr {
             inode,
             kind: FileKind::File,

@@ -66,10 +66,12 @@ pub fn describe(file: &mut (impl Read + Seek), size: u64) -> io::Result<FileDesc
     if !matches!(header.number(4)?, 2 | 3) {
         return Err(unsupported("its version or byte order is not known"));
     }
-    let (tensors, keys) = (header.number(8)?, header.number(8)?);
+    let tensors = header.number(8)?;
+    let keys = header.number(8)?;
     let mut metadata = Map::new();
     for _ in 0..keys {
-        let (key, kind) = (header.text()?, header.number(4)?);
+        let key = header.text()?;
+        let kind = header.number(4)?;
         if let Some((key, value)) = key.zip(header.value(kind)?)
             && metadata.len() < KEYS_MAX
         {
@@ -143,7 +145,8 @@ impl<R: Read> GgufHeader<R> {
     }
 
     fn skip_list(&mut self) -> io::Result<()> {
-        let (kind, count) = (self.number(4)?, self.number(8)?);
+        let kind = self.number(4)?;
+        let count = self.number(8)?;
         if kind == LIST {
             return Err(unsupported("it has a list of lists"));
         }
@@ -158,7 +161,8 @@ impl<R: Read> GgufHeader<R> {
             return Err(invalid("a tensor has an impossible shape"));
         }
         let shape: Vec<u64> = (0..dimensions).map(|_| self.number(8)).collect::<io::Result<_>>()?;
-        let (number, offset) = (self.number(4)?, self.number(8)?);
+        let number = self.number(4)?;
+        let offset = self.number(8)?;
         let known = TYPES.iter().find(|kind| kind.0 == number);
         let (_, name, block_elements, block_bytes) = known.copied().unwrap_or((number, "other", 1, 0));
         let elements = description.add_tensor(name, shape)?;

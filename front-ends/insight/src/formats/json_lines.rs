@@ -24,7 +24,9 @@ pub fn describe(
     let mut lines = BufReader::new(&mut *file);
     let mut line = Vec::new();
     let mut columns = BTreeSet::new();
-    let (mut rows, mut position, mut number) = (0, 0, 0);
+    let mut rows = 0;
+    let mut position = 0;
+    let mut number = 0;
     while position < size && (is_whole || position < SAMPLED_BYTES || rows < 2) {
         line.clear();
         let length = lines.by_ref().take(HEADER_BYTES_MAX).read_until(b'\n', &mut line)? as u64;

@@ -55,7 +55,9 @@ struct SharedStorage {
 
 impl SharedStorage {
     fn elements(&self) -> Option<u64> {
-        let (mut sum, mut covered, mut end) = (0_u64, 0_u64, 0);
+        let mut sum = 0_u64;
+        let mut covered = 0_u64;
+        let mut end = 0;
         for (offset, shape, span) in &self.views {
             sum = sum.checked_add(shape.iter().copied().try_fold(1, u64::checked_mul)?)?;
             let own_end = offset.checked_add(*span)?;
@@ -77,7 +79,9 @@ pub(super) fn count(graph: &PickleGraph<'_>) -> io::Result<(FileDescription, u64
         storage.is_model |= is_model;
     }
     let mut description = FileDescription::of_no_tensors();
-    let (mut tensors, mut model_parameters, mut stored_bytes) = (0, 0, 0_u64);
+    let mut tensors = 0;
+    let mut model_parameters = 0;
+    let mut stored_bytes = 0_u64;
     for ((_, kind), storage) in &storages {
         let elements = storage.elements().ok_or_else(|| invalid("a tensor has an impossible shape"))?;
         description.add_tensor(kind, [elements])?;
@@ -150,7 +154,8 @@ fn saved_tensor<'a>(
     let argument = |position| graph.nth(arguments?, position);
     let storage = argument(0)?;
     let (kind, element_bytes) = type_of(if has_type { argument(6) } else { graph.nth(storage, 1) }?)?;
-    let (shape, strides) = (numbers(graph, argument(2)?)?, numbers(graph, argument(3)?)?);
+    let shape = numbers(graph, argument(2)?)?;
+    let strides = numbers(graph, argument(3)?)?;
     let reach = |(length, stride): (&u64, &u64)| length.saturating_sub(1).saturating_mul(*stride);
     let span = shape.iter().zip(&strides).map(reach).fold(1, u64::saturating_add);
     // With a type of its own, a tensor has a storage of bytes.

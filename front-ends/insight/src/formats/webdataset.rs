@@ -24,7 +24,10 @@ pub fn describe(file: &mut (impl Read + Seek), size: u64, is_whole: bool) -> io:
     file.seek(SeekFrom::Start(0))?;
     let left_bytes = Cell::new(HEADER_BYTES_MAX);
     let mut archive = tar::Archive::new(BudgetedFile { file, left_bytes: &left_bytes });
-    let (mut samples, mut key, mut extensions, mut estimated) = (0_u64, Vec::new(), BTreeSet::new(), None);
+    let mut samples = 0_u64;
+    let mut key = Vec::new();
+    let mut extensions = BTreeSet::new();
+    let mut estimated = None;
     let mut files = 0_u64;
     for entry in archive.entries_with_seek()? {
         let entry = entry?;
