@@ -9,6 +9,10 @@ use std::os::fd::{AsRawFd, IntoRawFd, RawFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::thread;
+use std::time::{Duration, Instant};
+
+/// A thread gets a processor within this time, also on a busy machine.
+const STOP_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// A path or name for the kernel.
 pub fn c(path: impl AsRef<OsStr>) -> CString {
@@ -196,11 +200,25 @@ pub fn mounts_below(folder: &Path) -> Vec<PathBuf> {
     below
 }
 
-/// Sends a signal to one process.
+/// Sends a signal to one process. After SIGSTOP it returns when the process has stopped.
 pub fn signal(pid: u32, signal: libc::c_int) -> io::Result<()> {
-    let pid = libc::pid_t::try_from(pid).expect("a process id fits");
+    let target = libc::pid_t::try_from(pid).expect("a process id fits");
     // SAFETY: no memory is passed.
-    check(unsafe { libc::kill(pid, signal) })
+    check(unsafe { libc::kill(target, signal) })?;
+    // One thread takes the signal and stops the others, which go on working until it has run.
+    let start = Instant::now();
+    while signal == libc::SIGSTOP && has_running_thread(pid) {
+        assert!(start.elapsed() < STOP_TIME_MAX, "process {pid} does not stop");
+        thread::sleep(Duration::from_millis(1));
+    }
+    Ok(())
+}
+
+/// A thread in an uninterruptible wait does not count: it stops before it leaves the kernel.
+fn has_running_thread(pid: u32) -> bool {
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+    let mut states = threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("stat")).ok());
+    states.any(|state| state.contains(") R ") || state.contains(") S "))
 }
 
 /// The process that serves the mount of this keeper, or `pid` itself if it has no child.

@@ -116,13 +116,14 @@ fn interrupted_requests_leave_no_handle_lock_or_stale_name() {
     needs::pando();
     let setup = SingleServer::start_with(2, &["--sync-names"]);
     let (here, there) = (setup.mount(0).to_owned(), setup.mount(1).to_owned());
-    // Each script stops itself before the call that is to wait.
+    // Each script stops itself before the call that is to wait. The writer comes last, because the
+    // mount commits idle data after some seconds, and then a close has nothing to wait for.
     let stop = "kill -STOP $$";
     let scripts = [
-        format!("exec > $0/written; echo data; {stop}; exec >&-"),
         format!("exec 3< $0/locked; {stop}; exec flock 3"),
         format!("test -r $0/opened; {stop}; exec cat $0/opened"),
         format!("test -e $0/dir/new; test -e $0/dir/new; {stop}; true > $0/dir/new"),
+        format!("exec > $0/written; echo data; {stop}; exec >&-"),
     ];
     fs::create_dir(here.join("dir")).unwrap();
     ["locked", "opened"].iter().for_each(|name| fs::write(here.join(name), b"x").unwrap());
