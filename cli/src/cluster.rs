@@ -8,6 +8,7 @@ pub mod advice;
 pub mod drain;
 pub mod location;
 pub mod lost_staging;
+pub mod model_flags;
 pub mod mount_relay;
 pub mod owner;
 pub mod project_target;
@@ -235,7 +236,7 @@ fn resolve(meta: &str) -> anyhow::Result<String> {
         ),
         _ => bail!(
             "'{meta}' is neither HOST:PORT nor a mount of Pando; give an address like meta-1:7420, a mount point, \
-             or a data directory with --data"
+             a path in a mount like ./NAME, or a data directory with --data"
         ),
     }
 }

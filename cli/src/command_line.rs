@@ -64,6 +64,9 @@ enum Verb {
     Report(verbs::report::ReportArgs),
     Query(verbs::query::QueryArgs),
     Insight(verbs::insight::InsightArgs),
+    Lineage(verbs::lineage::LineageArgs),
+    Search(verbs::search::SearchArgs),
+    Cleanup(verbs::cleanup::CleanupArgs),
     Ask(verbs::ask::AskArgs),
     Mcp(verbs::mcp::McpArgs),
     Qos(verbs::qos::QosArgs),
@@ -134,6 +137,9 @@ pub fn run(cli: &Cli) -> anyhow::Result<ExitCode> {
         Verb::Report(args) => block_on(verbs::report::run(args, cli.json)),
         Verb::Query(args) => block_on(verbs::query::run(args, cli.json)),
         Verb::Insight(args) => verbs::insight::run(args, cli.json),
+        Verb::Lineage(args) => block_on(verbs::lineage::run(args, cli.json)),
+        Verb::Search(args) => block_on(verbs::search::run(args, cli.json)),
+        Verb::Cleanup(args) => block_on(verbs::cleanup::run(args, cli.json)),
         Verb::Ask(args) => block_on(verbs::ask::run(args, cli.json)),
         Verb::Mcp(args) => block_on(verbs::mcp::run(args)),
         Verb::Qos(args) => block_on(verbs::qos::run(args, cli.json)),
@@ -168,6 +174,9 @@ fn works_through_mount(verb: &Verb) -> bool {
             | Report(_)
             | Query(_)
             | Insight(_)
+            | Lineage(_)
+            | Search(_)
+            | Cleanup(_)
     )
 }
 

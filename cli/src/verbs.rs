@@ -9,6 +9,7 @@ pub mod backup;
 pub mod cache;
 pub mod cert;
 pub mod checkpoint;
+pub mod cleanup;
 pub mod clone;
 pub mod cluster;
 pub mod completions;
@@ -21,6 +22,7 @@ pub mod fsck;
 pub mod gc;
 pub mod import;
 pub mod insight;
+pub mod lineage;
 pub mod man_pages;
 pub mod mcp;
 #[cfg(feature = "mount")]
@@ -36,6 +38,7 @@ pub mod replace;
 pub mod report;
 pub mod rm;
 pub mod s3;
+pub mod search;
 #[cfg(feature = "server")]
 pub mod server;
 pub mod session;

@@ -3,14 +3,8 @@
 //! Not here: the use of these facts (`lib/vfs/src/calling_thread.rs`).
 //! Invariant: a thread that is not visible gives `None`, never the facts of another thread.
 
-use std::sync::LazyLock;
-
+use pando_client::job_names::IS_OWN_PROC;
 use pando_vfs::{PendingSignal, SystemCall, ThreadId, ThreadInspector};
-
-/// False if `/proc` belongs to another PID namespace, where the same numbers mean other threads.
-static IS_OWN_PROC: LazyLock<bool> = LazyLock::new(|| {
-    std::fs::read_link("/proc/self").is_ok_and(|own| own.as_os_str() == std::process::id().to_string().as_str())
-});
 
 /// Reads `/proc/TID`.
 pub(crate) struct ProcInspector;
@@ -18,6 +12,10 @@ pub(crate) struct ProcInspector;
 impl ThreadInspector for ProcInspector {
     fn current(&self) -> ThreadId {
         ThreadId(nix::unistd::gettid().as_raw() as u32)
+    }
+
+    fn id_in_proc(&self, thread: ThreadId) -> Option<u32> {
+        IS_OWN_PROC.then_some(thread.0)
     }
 
     fn supplementary_groups(&self, thread: ThreadId) -> Option<Vec<u32>> {

@@ -18,6 +18,7 @@ mod remove_tree;
 mod snapshots;
 mod summary;
 mod take_over;
+mod uses;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -31,6 +32,7 @@ use pando_types::caller::User;
 use pando_types::command::{AttrChange, Create, NewNode, Rename, RenameMode, XattrMode};
 use pando_types::project::TenantName;
 use pando_types::request::{DirectoryPage, ReadDir, Totals};
+use pando_types::uses::NamedJob;
 use pando_types::{Attr, Errno, FileName, FsError, InodeId, XattrName};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -42,6 +44,7 @@ use crate::file::segments::Unstored;
 use crate::file::segments::staging::StagingDisk;
 use crate::file::{Buffers, Files, Metadata};
 use crate::file_locks::Locks;
+use crate::job_names::ThreadJobs;
 use crate::memory::pressure::Level;
 use crate::namespace::Namespace;
 use crate::protection::ProtectionStep;
@@ -78,6 +81,8 @@ const CAPABILITY: &[u8] = b"security.capability";
 pub struct Client {
     /// Carries the user that this handle acts for.
     namespace: Namespace,
+    /// The job that its opens count for.
+    job: Option<Arc<NamedJob>>,
     shared: Arc<SharedClient>,
 }
 
@@ -91,6 +96,7 @@ struct SharedClient {
     /// The totals that the servers last reported.
     totals: Mutex<Option<Totals>>,
     project_spaces: Recent<InodeId, projects::ProjectSpace>,
+    thread_jobs: ThreadJobs,
 }
 
 /// Calls fail with the errno that the system call should report.
@@ -156,8 +162,13 @@ impl Client {
         let recalls = ClientRecalls::new(namespace.clone(), files.clone(), locks.clone());
         let _registration = meta.handle_recalls(recalls.clone());
         let (totals, project_spaces) = (Mutex::default(), Recent::new(projects::DIRECTORIES_MAX));
-        let shared = SharedClient { store, files, recalls, _registration, locks, totals, project_spaces };
-        Client { namespace, shared: Arc::new(shared) }
+        let thread_jobs = ThreadJobs::default();
+        let shared = SharedClient { store, files, recalls, _registration, locks, totals, project_spaces, thread_jobs };
+        Client { namespace, job: None, shared: Arc::new(shared) }
+    }
+
+    fn with_namespace(&self, namespace: Namespace) -> Client {
+        Client { namespace, job: self.job.clone(), shared: self.shared.clone() }
     }
 
     /// The same client, acting for `user`. Does not allocate, and checks no permissions.
@@ -166,7 +177,7 @@ impl Client {
     /// that all users share carries none: commits, deliveries of delegated changes, later pages of
     /// an open file's content map, and file locks.
     pub fn as_user(&self, user: User) -> Client {
-        Client { namespace: self.namespace.as_user(user), shared: self.shared.clone() }
+        self.with_namespace(self.namespace.as_user(user))
     }
 
     /// EACCES unless the user has all `wanted` bits, by the inode's mode and ACL.
@@ -291,7 +302,7 @@ impl Client {
         Box::pin(async move {
             let files = self.shared.files.shutdown().await;
             let names = self.namespace.flush().await;
-            self.namespace.report_last_reads().await;
+            self.namespace.report_last_uses().await;
             self.shared.files.leave_group(self.meta()).await;
             self.meta().shut_down().await;
             files.and(names)
@@ -355,8 +366,11 @@ impl Client {
         if !matches!(create.node, NewNode::File) {
             return Err(FsError::user(Errno::EINVAL));
         }
+        let parent = create.parent;
         let attr = self.create(create).await?;
-        self.shared.files.open_new(attr, mode).await
+        let opened = self.shared.files.open_new(attr, mode).await?;
+        self.note_open(&opened, OpenMode { read: false, ..mode }, Some(parent));
+        Ok(opened)
     }
 
     /// Removes the name of a non-directory and returns its inode. An inode that this client has
@@ -410,6 +424,10 @@ impl Client {
             self.forget_loss_if_gone(replaced).await;
         }
         self.shared.files.note_directory(renamed.inode, new_parent);
+        // A job may write a file elsewhere, and move it into place.
+        if parent != new_parent && self.namespace.hints().hint(new_parent, new_name).is_some() {
+            self.note_write(new_parent);
+        }
         Ok(renamed)
     }
 

@@ -15,6 +15,8 @@ mod folder_version;
 mod group;
 #[doc(hidden)]
 pub mod interruptible;
+#[doc(hidden)]
+pub mod job_names;
 mod joined_calls;
 mod memory;
 mod namespace;
@@ -26,6 +28,7 @@ mod range_set;
 mod recalls;
 #[doc(hidden)]
 pub mod unnoted;
+mod use_counters;
 #[doc(hidden)]
 pub mod user_client;
 #[doc(hidden)]

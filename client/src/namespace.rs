@@ -14,7 +14,7 @@ mod lookahead;
 mod name_hints;
 mod own_changes;
 mod projects;
-mod read_notes;
+mod use_reports;
 
 use std::future::Future;
 use std::sync::Arc;
@@ -57,7 +57,7 @@ struct SharedNamespace {
     changes: OwnChanges,
     scores: adoption::Scores,
     lookahead: lookahead::Lookahead,
-    read_notes: read_notes::ReadNotes,
+    use_reports: use_reports::UseReports,
 }
 
 impl Namespace {
@@ -70,7 +70,7 @@ impl Namespace {
             changes: OwnChanges::new(),
             scores: adoption::Scores::new(),
             lookahead: lookahead::Lookahead::new(),
-            read_notes: read_notes::ReadNotes::new(),
+            use_reports: use_reports::UseReports::new(),
         };
         Namespace { meta, shared: Arc::new(shared) }
     }

@@ -145,9 +145,9 @@ impl UserClient {
         Box::pin(self.client().check_room(directory, bytes)).await
     }
 
-    /// Tells `pando report cold` that a file of this directory is read.
-    pub fn note_read(&self, directory: InodeId) {
-        self.client().note_read(directory);
+    /// Tells Data Insight that a file of this directory is read without being opened.
+    pub fn note_read(&self, directory: InodeId, bytes: u64) {
+        self.client().note_unopened(directory, bytes);
     }
 
     fn new_inode(&self, parent: InodeId, name: &FileName, node: NewNode) -> Create {

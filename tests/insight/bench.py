@@ -28,7 +28,11 @@ REPORTS = {
     "cold": 20,
     "duplicates": 20,
     "checkpoints": 20,
+    "datasets": 20,
+    "cleanup": 20,
+    "heat": 20,
 }
+SMALL = "/set-0/part-0"
 SAMPLE_SECONDS = 0.02
 # The default time limit of a query.
 BUSY_SCAN_SECONDS_MAX = 600
@@ -135,6 +139,9 @@ def main() -> None:
             print(
                 f"{name:12}{seconds:6.2f} s; scaled to 10 million {scaled:5.1f} s (at most {bound})"
             )
+        for name in REPORTS:
+            seconds = statistics.median(run("report", name, address + SMALL) for _ in range(9))
+            print(f"{name:12}{seconds * 1000:6.0f} ms for 1,000 files (at most 100)")
         with cluster.mounted("--sync-names") as mount:
             measure_creates(mount, address, options.seconds)
         measure_statements(address, cluster.folder / "scratch")

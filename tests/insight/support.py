@@ -89,3 +89,25 @@ def find_as(uid: int, gid: int, top: Path, mount: Path) -> set[str]:
         words, user=uid, group=gid, extra_groups=[], cwd="/", capture_output=True, check=False
     )
     return {path.removeprefix(str(mount)) for path in done.stdout.decode().split("\0") if path}
+
+
+def records(where: object, sql: str, *flags: object) -> list[dict[str, Any]]:
+    answer = harness.ask("query", sql, where, *flags)
+    return [dict(zip(answer["columns"], row, strict=True)) for row in answer["rows"]]
+
+
+def run_job(script: str, where: Path, user: int = 0, **variables: str) -> None:
+    """Runs a shell script with no other variables than the given ones."""
+    env = {"PATH": os.defpath, **variables}
+    words = ["sh", "-ec", script]
+    quiet = subprocess.DEVNULL
+    subprocess.run(words, cwd=where, env=env, user=user, group=user, stdout=quiet, check=True)
+
+
+def wait_for_jobs(where: object, *names: str) -> None:
+    """Returns when each job has been reported."""
+
+    def are_known() -> bool:
+        return {row[0] for row in rows(where, "SELECT job FROM jobs")} >= set(names)
+
+    harness.wait_until(f"the reports of {names}", are_known)

@@ -534,6 +534,11 @@ class Answers(unittest.TestCase):
             self.assertCountEqual(found[1:], [[cell, "-5"] for cell in cells])
         self.assertIn("\"'", harness.run("query", "SELECT char(13, 61) AS a", top, "--csv"))
 
+    def test_misspelt_column_in_double_quotes_gets_a_warning(self) -> None:
+        for column, warnings in (("sise", 1), ("size", 0)):
+            done = harness.attempt("query", f'SELECT sum("{column}") FROM files', self.address)
+            self.assertEqual((done.returncode, done.stderr.count("warning")), (0, warnings))
+
     def test_saved_report_runs_as_a_query(self) -> None:
         text = "\ufeff" + harness.run("report", "owners", "--sql").replace("\n", "\r\n")
         with harness.folder() as folder:

@@ -115,9 +115,30 @@ class Ask(unittest.TestCase):
         self.ask([NAMES])
         (self.pando.mount / ".snap/monday").mkdir()
         examples = [m["content"] for m in self.requests[0]["messages"] if m["role"] == "assistant"]
-        self.assertEqual(len(examples), 8)
+        self.assertEqual(len(examples), 11)
+        (self.pando.mount / "exp/2/step-9").mkdir(parents=True)
         for example in examples:
             self.assertEqual(self.ask([example]).stderr, "", example)
+
+    def test_model_looks_only_if_it_may_and_gets_contents_only_if_it_may(self) -> None:
+        def look(tool: str, argument: str) -> object:
+            return {"look": {"tool": tool, "argument": argument}}
+
+        def sent() -> str:
+            return json.dumps(self.requests[-1]["messages"])
+
+        script = [look("describe", "/"), look("peek", "/confidential"), NAMES]
+        self.ask([*script])
+        self.assertNotIn("3 bytes", sent())
+        self.assertIn('-- looked: "describe" "/"', self.ask([*script], "--look").stdout)
+        self.assertIn("3 bytes", sent())
+        self.assertNotIn("abc", sent())
+        self.ask([*script], "--look", "--contents")
+        self.assertIn("abc", sent())
+        done = self.ask([{"sql": "SELECT peek('confidential')"}, "Text."], "--summarise")
+        self.assertIn("only with --contents", done.stderr)
+        done = self.ask([look("search", "x")] * 9, "--look")
+        self.assertEqual((done.returncode, len(self.requests)), (1, 4 + 3))
 
     def test_summarise_sends_the_rows(self) -> None:
         script: list[object] = [{"report": "largest", "arguments": {"limit": 1}}, "One file."]

@@ -5,7 +5,6 @@ import shutil
 import subprocess
 
 import harness
-import pytest
 
 from .support import rows, settle, write
 
@@ -15,13 +14,9 @@ QUESTIONS = (
     "SELECT owner, sum(bytes) FROM usage GROUP BY 1",
     "SELECT path FROM checkpoints",
     "SELECT path FROM contents",
+    "SELECT path FROM cards UNION SELECT path FROM deletions UNION SELECT job FROM jobs",
+    "SELECT job FROM lineage('step-1')",
 )
-
-
-@pytest.fixture(scope="module")
-def pando():
-    with harness.up() as one:
-        yield one
 
 
 def received_bytes(pando, sql):

@@ -9,7 +9,6 @@ import harness
 import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
-import pytest
 import safetensors.torch
 import torch
 import torch.distributed.checkpoint as dcp
@@ -19,19 +18,6 @@ from .support import rows, settle, write
 # 8 x 16 + 16, and 16 x 4 + 4.
 PARAMETERS = 212
 TABLE = pa.table({"id": range(1000), "text": [f"row {number}" for number in range(1000)]})
-
-
-@pytest.fixture(scope="module")
-def mount():
-    with harness.up("--sync-names") as pando:
-        yield pando.mount
-
-
-@pytest.fixture
-def top(mount, request):
-    folder = mount / request.node.name
-    folder.mkdir()
-    return folder
 
 
 def described(top, columns, *flags):
@@ -193,3 +179,64 @@ def test_wide_table_keeps_its_first_columns_and_says_so(top):
     kept = json.loads(columns)
     assert (count, kept) == (1, names[: len(kept)])
     assert len(kept) > 100 and "too long" in remark
+
+
+def test_peek_shows_the_rows_that_pyarrow_has_written(top):
+    table = pa.table(
+        {
+            "nested": [{"bytes": b"\xff\0", "sizes": [1, 2]}] * 4,
+            "id": pa.array([-1, None, 3, 4], pa.int16()),
+            "text": ["a", "b", "c" * 1000, "d"],
+            "score": [0.5] * 4,
+        }
+    )
+    for codec in ("snappy", "zstd"):
+        pq.write_table(table, top / codec, compression=codec)
+    for name, new_writer in (("file", pa.ipc.new_file), ("stream", pa.ipc.new_stream)):
+        with new_writer(str(top / name), table.schema) as writer:
+            writer.write_table(table)
+    settle(top)
+    for name, text in rows(top, "SELECT name, peek(path) FROM files"):
+        lines = text.replace('"', "").splitlines()
+        assert lines[0].endswith("id: -1, text: a, score: 0.5}"), name
+        assert (len(lines), "id: null" in lines[1], len(text) < 1000) == (3, True, True), name
+
+
+def test_checkpoints_in_pickles_give_step_loss_best_and_the_whole_model(top):
+    model, optimizer = trained()
+    half = {name: tensor.bfloat16() for name, tensor in model.state_dict().items()}
+    (top / "lightning").mkdir()
+    for step in (1, 2, 3):
+        best = {
+            "best_model_path": f"/mnt/logs/epoch=0-step={min(step, 2)}.ckpt",
+            "best_model_score": torch.ones(1),
+        }
+        state = {"global_step": step, "pytorch-lightning_version": "2", "callbacks": {"a": best}}
+        state |= {"state_dict": half, "optimizer_states": [optimizer.state_dict()], "loss": 0.25}
+        torch.save(state, top / f"lightning/epoch=0-step={step}.ckpt")
+    # At stage 3, DeepSpeed has the parameters only in the optimizer's files.
+    shapes = [{name: tensor.shape for name, tensor in half.items()}]
+    (top / "zero/global_step7").mkdir(parents=True)
+    for rank in range(2):
+        start = f"{top}/zero/global_step7/zero_pp_rank_{rank}_mp_rank_00"
+        torch.save(
+            {"module": {"w": torch.ones(0)}, "param_shapes": shapes}, f"{start}_model_states.pt"
+        )
+        torch.save({"optimizer_state_dict": optimizer.state_dict()}, f"{start}_optim_states.pt")
+    dcp.save({"model": half, "optim": optimizer.state_dict()}, checkpoint_id=top / "dcp/step_4")
+    described(top, "format")
+    found = rows(top, "SELECT name, layout, parameters, steps, loss, best FROM runs ORDER BY 1")
+    assert found == [
+        ["dcp", "dcp", PARAMETERS, 4, None, None],
+        [
+            "lightning",
+            "lightning",
+            PARAMETERS,
+            3,
+            0.25,
+            f"/{top.name}/lightning/epoch=0-step=2.ckpt",
+        ],
+        ["zero", "deepspeed", PARAMETERS, 7, None, None],
+    ]
+    precisions = rows(top, "SELECT DISTINCT precision FROM models WHERE layout != 'deepspeed'")
+    assert precisions == [["BF16"]]

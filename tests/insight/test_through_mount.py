@@ -15,7 +15,7 @@ from harness.program import environment
 from harness.waiting import WAIT_SECONDS, expect, retry
 
 from .statements import REFUSED
-from .support import rows, settle, write
+from .support import rows, run_job, settle, write
 from .test_ask import Endpoint
 
 USER, OTHER, THIRD, TEAM = 61001, 61002, 61003, 62000
@@ -109,6 +109,17 @@ class ThroughMount(unittest.TestCase):
 
     def wait_for_workers(self, mount: int, count: int) -> None:
         retry(f"{count} workers", lambda: expect(len(workers(mount)) == count, workers(mount)))
+
+    def test_tenant_sees_its_own_jobs_and_none_that_only_read_from_outside(self) -> None:
+        with self.cluster.mounted("--tls", self.keys / "client") as whole:
+            run_job("cat a/mine", whole, PANDO_JOB="outside")
+        with self.cluster.mounted("--tls", self.keys / "a") as own:
+            run_job("cat mine", own, USER, PANDO_JOB="inside")
+        for role, jobs in (("a", [["inside"]]), ("admin", [["inside"], ["outside"]])):
+            sql = "SELECT job FROM jobs ORDER BY 1"
+            self.assertEqual(rows(self.cluster.address, sql, "--tls", self.keys / role), jobs)
+        (line,) = self.ask("lineage", self.mount / "a/mine")["rows"]
+        self.assertIn("inside", line)
 
     def test_user_sees_the_status_and_only_what_it_could_list(self) -> None:
         self.assertIn("--tls", self.refusal("status", self.cluster.address))

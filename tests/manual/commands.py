@@ -44,7 +44,9 @@ TOPICS = [
     Topic("S3", ["s3", "import"]),
     Topic("Virtual machines", ["virtio", "virtio-device"]),
     Topic("Kubernetes", ["csi"]),
-    Topic("Data Insight", ["report", "query", "insight", "ask", "mcp"]),
+    Topic(
+        "Data Insight", ["report", "query", "insight", "lineage", "search", "cleanup", "ask", "mcp"]
+    ),
     Topic("Tenants, quotas and QoS", ["tenant", "quota", "qos"]),
     Topic("Certificates and sessions", ["cert", "session"]),
     Topic(

@@ -55,7 +55,7 @@ SCRIPTS = {
     "s3-tests": Script("DIR: the public suite ceph/s3-tests in DIR", ("gateway", "suite")),
     "s3-clients": Script("awscli, rclone, s5cmd and others", ("gateway", "clients")),
     "python-workers": Script("100 starts of a DataLoader", ("python", "workers")),
-    "insight-model": Script("FILE: questions to a real model", ("insight", "model")),
+    "insight-score": Script("URL: 50 questions to a real model", ("insight", "score")),
 }
 
 

@@ -77,6 +77,10 @@ impl QueryLimitFlags {
 }
 
 impl QueryTarget {
+    pub fn has_directory(&self) -> bool {
+        self.directory.is_some()
+    }
+
     /// Finds the cluster, or a mount that asks it. Fails with the cause if it does not answer.
     pub async fn runner(&self, limits: WorkerLimits) -> anyhow::Result<QueryRunner> {
         let user = self.user()?;
@@ -92,7 +96,8 @@ impl QueryTarget {
         super::must_be_available(report)?;
         let (point, mut path) = split_at_mount(cluster.meta.as_deref().unwrap_or_default())?;
         path.push(below);
-        let scope = QueryScope { addresses, tls: None, tenant: None, top: TopDirectory { start: None, path }, user };
+        let top = TopDirectory { start: None, path };
+        let scope = QueryScope { addresses, tls: None, tenant: None, top, user, hides_text: false };
         let relay = Arc::new(MountRelay { point });
         Ok(QueryRunner { worker: process::insight_worker(), scope, limits, relay: Some(relay) })
     }
@@ -101,11 +106,13 @@ impl QueryTarget {
     pub async fn connected_runner(&self, limits: WorkerLimits) -> anyhow::Result<QueryRunner> {
         let user = self.user()?;
         let (cluster, below) = self.cluster();
-        let cluster = match cluster.route()? {
-            ClusterRoute::Direct(with_certificates) => with_certificates,
-            ClusterRoute::Mount(_) => cluster,
-        };
-        direct_runner(&cluster, below, user, limits).await
+        match cluster.route()? {
+            ClusterRoute::Direct(with_certificates) => direct_runner(&with_certificates, below, user, limits).await,
+            ClusterRoute::Mount(_) => {
+                let runner = direct_runner(&cluster, below, user, limits).await;
+                runner.context("a mount does not run this command for its users, so ask an administrator")
+            }
+        }
     }
 
     /// What a model or a chart is told about the questions of this target's runner.
@@ -164,7 +171,8 @@ async fn direct_runner(
     reached.report.map_or(Ok(()), super::must_be_available)?;
     let mut top = cluster.meta.as_deref().map(top_of).transpose()?.unwrap_or_default();
     top.path.push(below);
-    let scope = QueryScope { addresses: reached.address, tls: cluster.certificates.folder()?, tenant: None, top, user };
+    let tls = cluster.certificates.folder()?;
+    let scope = QueryScope { addresses: reached.address, tls, tenant: None, top, user, hides_text: false };
     Ok(QueryRunner { worker: process::insight_worker(), scope, limits, relay: None })
 }
 

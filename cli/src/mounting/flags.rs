@@ -61,6 +61,9 @@ pub struct MountFlags {
     /// the Python package are then slower, and `status`, `report` and `query` need their own --tls
     #[arg(long, env = "PANDO_NO_SOCKET")]
     pub no_socket: bool,
+    /// Do not record which jobs read and write in which directories, nor how many bytes are read
+    #[arg(long, env = "PANDO_NO_LINEAGE")]
+    pub no_lineage: bool,
     /// Map root to this user and group, like 1000:100; without a value, to nobody
     #[arg(long, value_name = "UID:GID", value_parser = user, num_args = 0..=1, require_equals = true,
         default_missing_value = NOBODY, env = "PANDO_ROOT_SQUASH", conflicts_with = "all_squash")]

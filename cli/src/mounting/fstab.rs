@@ -78,6 +78,7 @@ const FLAGS: &[&str] = &[
     "async_names",
     "no_cache",
     "no_socket",
+    "no_lineage",
     "root_squash",
     "all_squash",
     "http",

@@ -76,6 +76,7 @@ impl QuestionService {
             tenant: self.credentials.tenant.clone(),
             top: TopDirectory { start: Some(top), path: PathBuf::new() },
             user,
+            hides_text: false,
         };
         let limits = WorkerLimits { time: MOUNT_QUERY_TIME_MAX, memory_bytes: MOUNT_QUERY_MEMORY_BYTES_MAX };
         let runner = QueryRunner { worker: process::insight_worker(), scope, limits, relay: None };

@@ -208,6 +208,9 @@ impl MountRun<'_> {
         if self.flags.async_names {
             client.enable_async_names();
         }
+        if self.flags.no_lineage {
+            client.disable_lineage();
+        }
         // Fill the statfs cache, which answers during an outage. Do not wait: a shard may be down.
         let client = client.clone();
         tokio::spawn(async move { client.statfs().await });

@@ -34,6 +34,10 @@ pub struct CsvFlag {
 }
 
 impl CsvFlag {
+    pub fn is_given(&self) -> bool {
+        self.csv || self.csv_exact
+    }
+
     /// Runs a query and prints it. `has_units` shows the sizes of a table like `1.5 GiB`.
     pub async fn print(
         &self,
@@ -42,7 +46,7 @@ impl CsvFlag {
         as_json: bool,
         has_units: bool,
     ) -> anyhow::Result<()> {
-        match (self.csv || self.csv_exact, as_json) {
+        match (self.is_given(), as_json) {
             (true, true) => anyhow::bail!("--csv and --json are two output formats; give one of them"),
             (false, false) => print_table(&collect(runner, query).await?, has_units),
             _ => stream(runner, query, as_json, self.csv_exact).await,

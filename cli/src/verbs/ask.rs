@@ -1,13 +1,15 @@
 //! `pando ask QUESTION`: a model writes the query, which is shown and run.
 
 use std::process::ExitCode;
-use std::time::Duration;
 
 use anyhow::Context;
-use pando_insight::ask::{ModelChoice, ModelEndpoint};
+use pando_insight::ask::ModelChoice;
+use pando_insight::endpoint::EndpointKind;
+use pando_insight::looks::ModelLooks;
 use serde_json::json;
 
-use crate::cluster::query_target::{self, QueryLimitFlags, QueryTarget, TIME_DEFAULT};
+use crate::cluster::model_flags::EndpointFlags;
+use crate::cluster::query_target::{QueryLimitFlags, QueryTarget, TIME_DEFAULT};
 use crate::output::{self, Text, rows};
 
 /// Ask a question about the files in plain words, through a language model of your choice
@@ -30,13 +32,14 @@ pub struct AskArgs {
     /// Send the first rows of the result to the model, and print its summary
     #[arg(long, alias = "summarize", env = "PANDO_SUMMARISE")]
     summarise: bool,
-    /// Allow an endpoint on another machine without TLS
-    #[arg(long, env = "PANDO_MODEL_ALLOW_HTTP")]
-    allow_http: bool,
-    /// Wait this long for each answer of the model
-    #[arg(long, alias = "model-timeout", value_name = "TIME", value_parser = query_target::duration)]
-    #[arg(default_value = "2m", env = "PANDO_MODEL_TIME_MAX")]
-    model_time_max: Duration,
+    /// Let the model look at directories, search and lineage before it answers; this sends it names
+    #[arg(long, env = "PANDO_MODEL_LOOK")]
+    look: bool,
+    /// Let the model read the start of files, their samples, and README texts
+    #[arg(long, env = "PANDO_MODEL_CONTENTS")]
+    contents: bool,
+    #[command(flatten)]
+    endpoints: EndpointFlags,
     #[command(flatten)]
     limits: QueryLimitFlags,
 }
@@ -46,19 +49,23 @@ pub async fn run(args: &AskArgs, as_json: bool) -> anyhow::Result<ExitCode> {
         "no model is set; give an OpenAI-compatible endpoint with --endpoint or PANDO_MODEL_ENDPOINT, \
          like http://127.0.0.1:8080/v1",
     )?;
-    let key = std::env::var("PANDO_MODEL_KEY").ok();
-    let endpoint = ModelEndpoint::new(base, args.model.clone(), key, args.model_time_max, args.allow_http)?;
-    let runner = args.target.runner(args.limits.or(TIME_DEFAULT)).await?;
+    let endpoint = args.endpoints.endpoint(EndpointKind::CHAT, base, args.model.clone())?;
+    let search = args.endpoints.search()?;
+    let mut runner = args.target.runner(args.limits.or(TIME_DEFAULT)).await?;
+    // Without a look or a summary, no row goes to the model.
+    runner.scope.hides_text = !args.contents && (args.look || args.summarise);
     let place = args.target.place(&runner).await?;
-    let ModelChoice { query, report, explanation } = endpoint.choose(&runner, &place, &args.question).await?;
+    let around = ModelLooks { runner, place, search };
+    let ModelChoice { query, report, explanation, looks } = endpoint.choose(&around, args.look, &args.question).await?;
     let print_lines = |text: &str| output::print(false, &json!(null), text.lines().collect::<Text>());
     if !as_json {
-        let comments = explanation.lines().map(|line| format!("-- {line}\n"));
+        let looked = looks.iter().map(|look| format!("-- looked: {} {}\n", json!(look.tool), json!(look.argument)));
+        let comments = looked.chain(explanation.lines().map(|line| format!("-- {line}\n")));
         let values = query.arguments.iter().map(|(name, value)| format!("-- with :{name} = {value}\n"));
         let sql = query.sql.lines().filter(|line| report.is_none() || !line.starts_with("--"));
         print_lines(&(comments.chain(values).chain(sql.map(|line| format!("{line}\n"))).collect::<String>() + "\n"))?;
     }
-    let answer = rows::collect(&runner, &query).await?;
+    let answer = rows::collect(&around.runner, &query).await?;
     if !as_json {
         rows::print_table(&answer, true)?;
     }
@@ -67,7 +74,7 @@ pub async fn run(args: &AskArgs, as_json: bool) -> anyhow::Result<ExitCode> {
         let json = json!({
             "report": report.map(|report| report.name), "sql": query.sql, "arguments": query.arguments,
             "explanation": explanation, "columns": answer.columns, "rows": answer.rows, "total": answer.total.rows,
-            "total_is_exact": answer.total.is_exact, "summary": summary,
+            "total_is_exact": answer.total.is_exact, "summary": summary, "looks": looks,
         });
         output::print(true, &json, "")?;
     } else if let Some(summary) = summary {

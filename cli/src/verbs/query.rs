@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use anyhow::Context;
 use pando_client::input;
 use pando_insight::limits::SQL_BYTES_MAX;
-use pando_insight::{reports, schema};
+use pando_insight::{InsightError, reports, schema};
 use serde_json::{Value, json};
 
 use crate::cluster::UsageError;
@@ -68,5 +68,10 @@ pub async fn run(args: &QueryArgs, as_json: bool) -> anyhow::Result<ExitCode> {
     let query = reports::with_defaults(&statement(sql)?, args.set.iter().cloned().collect());
     let runner = args.target.runner(args.limits.or(TIME_DEFAULT)).await?;
     args.format.print(&runner, &query, as_json, false).await?;
+    if query.sql.contains('"')
+        && let Err(InsightError::Statement(why)) = runner.check(&query).await
+    {
+        output::report(&format!("warning: a word in double quotes was taken for text: {why}"));
+    }
     Ok(ExitCode::SUCCESS)
 }

@@ -27,11 +27,11 @@ pub struct ReportArgs {
     /// 1]
     #[arg(long, value_name = "N", env = "PANDO_REPORT_DEPTH")]
     depth: Option<u32>,
-    /// For the reports `cold` and `checkpoints`: list what was not used for this many days
-    /// [default: 30 for `cold`, 7 for `checkpoints`]
+    /// For the reports `cold`, `checkpoints` and `cleanup`: list what was not used for this many
+    /// days; for `heat`: add up this many [default: 30 for `cold`, and otherwise 7]
     #[arg(long, value_name = "N", env = "PANDO_REPORT_DAYS")]
     days: Option<u32>,
-    /// For the report `checkpoints`: leave out the newest N checkpoints of each run [default: 3]
+    /// For the reports `checkpoints` and `cleanup`: keep the newest N of each run [default: 3]
     #[arg(long, value_name = "N", env = "PANDO_REPORT_KEEP")]
     keep: Option<u32>,
     /// For the reports `largest` and `duplicates`: leave out files below this size [default: 0 for

@@ -24,7 +24,6 @@ impl Client {
         parent: InodeId,
         query: ReadNames,
     ) -> Result<Vec<Option<NamedInode>>, FsError> {
-        self.note_read(parent);
         Ok(self.with_all_local_changes(self.namespace.read_kept_names(parent, query).await?))
     }
 
@@ -49,7 +48,7 @@ impl Client {
 
     /// Tells `pando report cold` that a file of this directory is read without being opened.
     pub fn note_read(&self, directory: InodeId) {
-        self.namespace.note_unopened_read(directory);
+        self.note_unopened(directory, 0);
     }
 
     /// Like [`crate::Meta::publish`], within the directory's write limits. Afterwards the front end
@@ -62,6 +61,9 @@ impl Client {
         names.iter().for_each(|name| self.namespace.hints().forget(parent, name));
         let leases = self.leases_of(parent, &names);
         let results = self.namespace.publish(publish).await;
+        if sizes.iter().any(|size| *size > 0) {
+            self.note_write(parent);
+        }
         self.shared.recalls.invalidate(&[leases, self.leases_of(parent, &names)].concat());
         if let Ok(results) = &results {
             paid.refund(results.iter().zip(sizes).filter(|(result, _)| result.is_err()).map(|(_, size)| size).sum());

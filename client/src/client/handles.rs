@@ -25,12 +25,7 @@ impl Client {
     /// Opens a regular file. Reads see everything that was committed before the open.
     pub async fn open(&self, inode: InodeId, mode: OpenMode) -> Result<Opened, FsError> {
         let opened = self.open_unnoted(inode, mode).await?;
-        if mode.read && !mode.truncate {
-            // An open does not say which name of a file with hard links was used.
-            for parent in self.namespace.hints().parents(inode) {
-                self.namespace.note_read(parent);
-            }
-        }
+        self.note_open(&opened, mode, None);
         Ok(opened)
     }
 
@@ -170,6 +165,7 @@ impl Client {
         if length >= CLONE_BYTES_MIN
             && let Some(cloned) = self.clone_range((from, from_offset), (to, to_offset), length).await?
         {
+            self.shared.files.handle(to).inspect(|handle| handle.count_write()).ok();
             return Ok(cloned);
         }
         let mut copied = 0;

@@ -118,7 +118,7 @@ impl Client {
     /// The same client, whose changes of names fail with EINTR and without effect if a server holds
     /// them back and `is_given_up` returns true. A move into another project is then undone.
     pub fn until(&self, is_given_up: Arc<dyn Fn() -> bool + Send + Sync>) -> Client {
-        Client { namespace: self.namespace.until(is_given_up), shared: self.shared.clone() }
+        self.with_namespace(self.namespace.until(is_given_up))
     }
 
     /// Runs a change. If a quota refuses it, releases this client's deleted files and tries again.

@@ -21,7 +21,7 @@ impl Client {
 
     /// The same client, whose change of a name or of an extended attribute is saved in `record`.
     pub fn recording(&self, record: Arc<ChangeRecord>) -> Client {
-        Client { namespace: self.namespace.recording(record), shared: self.shared.clone() }
+        self.with_namespace(self.namespace.recording(record))
     }
 
     /// Whether the predecessor's session, and with it its locks, still existed.
@@ -57,7 +57,7 @@ impl Client {
 
     /// Uploads the bytes that are written so far, so that [`Client::hand_over`] has little to do.
     pub fn store_buffers(&self) -> BoxFuture<'_, Result<(), FsError>> {
-        Box::pin(self.shared.files.store_buffers())
+        Box::pin(async { tokio::join!(self.shared.files.store_buffers(), self.namespace.report_last_uses()).0 })
     }
 
     /// Stores all written bytes, and saves where they are. While the result lives, the process can

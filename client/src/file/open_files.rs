@@ -433,12 +433,19 @@ impl Files {
         self.handle(id).map(|handle| handle.file.inode)
     }
 
-    pub(super) fn handle(&self, id: HandleId) -> Result<Arc<FileHandle>, FsError> {
+    pub(crate) fn handle(&self, id: HandleId) -> Result<Arc<FileHandle>, FsError> {
         if let Some(handle) = self.handles.get(&id) {
             return Ok(handle.clone());
         }
         self.refuse_broken(id)?;
         Err(FsError::user(Errno::EBADF))
+    }
+
+    /// The first counter that a handle is given stays.
+    pub(crate) fn count_uses(&self, id: HandleId, counter: Arc<crate::use_counters::UseCounter>) {
+        if let Some(handle) = self.handles.get(&id) {
+            handle.uses.get_or_init(|| counter);
+        }
     }
 
     pub(super) fn refuse_broken(&self, id: HandleId) -> Result<(), FsError> {

@@ -96,6 +96,7 @@ impl Files {
         let since = handle.mode.direct.then_some(handle.opened);
         let bytes = self.read_file(&handle.file, since, offset, length.min(READ_BYTES_MAX)).await?;
         count(&self.segments.traffic.read, bytes.len());
+        handle.count_read(bytes.len());
         Ok(bytes)
     }
 

@@ -89,6 +89,7 @@ impl Files {
             match self.try_step(&handle, part, MemoryGrant::none(&self.budget)) {
                 Ok(StepResult::Done(sealed)) => {
                     self.store_blocks(&handle.file, sealed);
+                    handle.count_write();
                     Some(Ok(data.len()))
                 }
                 Ok(_) => None,
@@ -108,6 +109,7 @@ impl Files {
         let handle = self.writable(id)?;
         self.copy_imported(&handle.file).await?;
         self.admit(&handle, offset, data.len() as u64).await?;
+        handle.count_write();
         let _appending = (handle.mode.append && data.len() > STEP_BYTES).then(|| AppendGuard(&handle));
         let mut done = 0;
         while done < data.len() {

@@ -1,155 +1,179 @@
-//! Tells the servers in which directories files are read, because a read changes no `atime`.
+//! Tells the servers in which directories files are read and written, and by which jobs.
 //!
-//! Invariants: a directory is reported once an hour at most. It waits until the servers have
-//! taken or refused its report, or until the client is closed.
+//! Not here: counting, and when a report is due (`use_counters.rs`). Invariants: a report waits
+//! until the servers have taken or refused it, or until the client is closed. Without lineage the
+//! servers learn only the time of a read.
 
-use std::sync::Arc;
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
 
-use pando_metaclient::clock;
+use futures::stream::{self, StreamExt};
+use pando_types::limits::NOTES_PER_COMMAND_MAX;
 use pando_types::note::Note;
-use pando_types::{ErrorKind, FeatureLevel, FsError, InodeId};
-use parking_lot::Mutex;
+use pando_types::uses::{DirectoryUse, NamedJob};
+use pando_types::{ErrorKind, FeatureLevel, FsError, InodeId, SlotId};
+use tokio::task::AbortHandle;
+use tokio::time::Instant;
 
-use super::Namespace;
-use crate::cache::recent::Recent;
+use super::{Namespace, SharedNamespace};
+use crate::use_counters::{UseCounter, UseCounters, UseReport};
 
-const REPORT_INTERVAL: Duration = Duration::from_secs(3600);
-/// Directories are collected for this long, so that they share a log entry.
-const DELAY: Duration = Duration::from_secs(2);
-/// A report that has failed is sent again after this time.
-const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// An unmount waits this long for the last report, because the servers may be gone.
 const LAST_REPORT_TIME_MAX: Duration = Duration::from_secs(2);
-/// The directories that wait for their report, and those whose last report is remembered.
-const WAITING_MAX: usize = 64 << 10;
-const REPORTED_MAX: usize = 64 << 10;
+/// The commands under way, so that a shard that is down does not hold up the others.
+const COMMANDS_MAX: usize = 8;
 
-pub(super) struct ReadNotes {
-    reported: Recent<InodeId, Instant>,
-    /// Oldest first. One task runs for as long as this is not empty, and only it removes any.
-    waiting: Mutex<Vec<InodeId>>,
+pub(super) struct UseReports {
+    counters: Arc<UseCounters>,
+    task: OnceLock<AbortHandle>,
+    /// Held during a round, so that the last one waits for reports that are under way.
+    sending: tokio::sync::Mutex<()>,
     /// A file was read without an open, so the client may never get a session otherwise.
     needs_session: AtomicBool,
+    is_lineage_off: AtomicBool,
 }
 
-impl ReadNotes {
-    pub(super) fn new() -> ReadNotes {
-        ReadNotes {
-            reported: Recent::new(REPORTED_MAX),
-            waiting: Mutex::default(),
+impl UseReports {
+    pub(super) fn new() -> UseReports {
+        UseReports {
+            counters: UseCounters::new(),
+            task: OnceLock::new(),
+            sending: tokio::sync::Mutex::default(),
             needs_session: AtomicBool::new(false),
+            is_lineage_off: AtomicBool::new(false),
         }
     }
+}
 
-    /// Returns true if the directory is the first that waits, so that a task must be started.
-    fn add(&self, directory: InodeId) -> bool {
-        if self.reported.find(&directory).is_some_and(|at| at.elapsed() < REPORT_INTERVAL) {
-            return false;
-        }
-        let mut waiting = self.waiting.lock();
-        if waiting.len() >= WAITING_MAX {
-            return false;
-        }
-        self.reported.insert(directory, Instant::now());
-        waiting.push(directory);
-        waiting.len() == 1
+impl Drop for UseReports {
+    fn drop(&mut self) {
+        self.task.get().inspect(|task| task.abort());
     }
+}
 
-    /// Ends a round in which the oldest `sent` directories were reported. Returns the time until
-    /// the next round, or `None` if nothing waits.
-    fn finish_round(&self, sent: usize) -> Option<Duration> {
-        let mut waiting = self.waiting.lock();
-        waiting.drain(..sent);
-        if waiting.is_empty() {
-            return None;
-        }
-        Some(if sent == 0 { RETRY_DELAY } else { DELAY })
+async fn report_when_due(counters: Arc<UseCounters>, shared: Weak<SharedNamespace>) {
+    loop {
+        counters.wait().await;
+        let Some(shared) = shared.upgrade() else { return };
+        let namespace = Namespace { meta: shared.delegations.meta().clone(), shared };
+        namespace.report_uses(Some(Instant::now())).await;
     }
 }
 
 impl Namespace {
-    /// Records that a file of this directory is read. A read in a snapshot counts for the live one.
-    pub(crate) fn note_read(&self, directory: InodeId) {
-        if self.meta.level() < FeatureLevel::NOTES || !self.shared.read_notes.add(self.meta.live_inode(directory)) {
-            return;
+    pub(crate) fn disable_lineage(&self) {
+        self.shared.use_reports.is_lineage_off.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn records_lineage(&self) -> bool {
+        self.meta.level() >= FeatureLevel::USES && !self.shared.use_reports.is_lineage_off.load(Ordering::Relaxed)
+    }
+
+    /// Where a job's uses of a directory are counted. A snapshot counts for the live directory.
+    pub(crate) fn use_counter(&self, directory: InodeId, job: Option<Arc<NamedJob>>) -> Option<Arc<UseCounter>> {
+        if self.meta.level() < FeatureLevel::NOTES {
+            return None;
         }
-        let shared = Arc::downgrade(&self.shared);
-        tokio::spawn(async move {
-            let mut next = Some(DELAY);
-            while let Some(delay) = next {
-                tokio::time::sleep(delay).await;
-                let Some(shared) = shared.upgrade() else { return };
-                let namespace = Namespace { meta: shared.delegations.meta().clone(), shared };
-                let sent = namespace.report_reads().await;
-                next = namespace.shared.read_notes.finish_round(sent);
-            }
+        let UseReports { counters, task, .. } = &self.shared.use_reports;
+        task.get_or_init(|| {
+            tokio::spawn(report_when_due(counters.clone(), Arc::downgrade(&self.shared))).abort_handle()
         });
+        Some(counters.counter(self.meta.live_inode(directory), job))
     }
 
-    /// Like [`Self::note_read`], and opens a session for the report if there is none.
-    pub(crate) fn note_unopened_read(&self, directory: InodeId) {
-        self.shared.read_notes.needs_session.store(true, Ordering::Relaxed);
-        self.note_read(directory);
+    /// Lets the next report open a session if there is none.
+    pub(crate) fn allow_session_for_reports(&self) {
+        self.shared.use_reports.needs_session.store(true, Ordering::Relaxed);
     }
 
-    /// Sends the waiting reports before the session ends.
-    pub(crate) async fn report_last_reads(&self) {
-        if tokio::time::timeout(LAST_REPORT_TIME_MAX, self.report_reads()).await.is_err() {
+    /// Sends the waiting reports before the session ends, or the process is replaced.
+    pub(crate) async fn report_last_uses(&self) {
+        if tokio::time::timeout(LAST_REPORT_TIME_MAX, self.report_uses(None)).await.is_err() {
             tracing::warn!("the last reads are not reported, so `pando report cold` may list their directories");
         }
-        self.shared.read_notes.needs_session.store(false, Ordering::Relaxed);
+        self.shared.use_reports.needs_session.store(false, Ordering::Relaxed);
     }
 
-    /// Sends the waiting reports, if the client has or needs a session. Returns how many are done.
-    async fn report_reads(&self) -> usize {
-        let directories = self.shared.read_notes.waiting.lock().clone();
-        let may_send = self.meta.session().is_some() || self.shared.read_notes.needs_session.load(Ordering::Relaxed);
-        if directories.is_empty() || !may_send {
-            return 0;
+    /// Sends the reports that are due, if the client has or needs a session.
+    async fn report_uses(&self, due_at: Option<Instant>) {
+        let UseReports { counters, sending, needs_session, .. } = &self.shared.use_reports;
+        let _sending = sending.lock().await;
+        let reports = counters.take(due_at, !self.records_lineage());
+        if self.meta.session().is_none() && !needs_session.load(Ordering::Relaxed) {
+            return reports.into_iter().for_each(|report| counters.retry(report));
         }
-        match self.send_read_notes(&directories).await {
-            Ok(()) => directories.len(),
-            Err(error) => {
-                tracing::debug!(%error, "reads are not reported yet");
-                0
+        let mut by_job = HashMap::<Option<Arc<NamedJob>>, Vec<UseReport>>::new();
+        for report in reports {
+            by_job.entry(report.counter.job.clone()).or_default().push(report);
+        }
+        let send = |(job, reports): (Option<Arc<NamedJob>>, Vec<UseReport>)| self.report_job(job, reports);
+        stream::iter(by_job).for_each_concurrent(COMMANDS_MAX, send).await;
+    }
+
+    async fn report_job(&self, job: Option<Arc<NamedJob>>, reports: Vec<UseReport>) {
+        let counters = &self.shared.use_reports.counters;
+        let job = job.as_deref().filter(|_| self.records_lineage());
+        let mut is_indexed = true;
+        if let Some(job) = job {
+            // The servers skip a directory that they do not have yet.
+            let written = reports.iter().filter(|report| report.used.written.is_some());
+            self.deliver_for(&Vec::from_iter(written.map(|report| report.counter.directory))).await;
+            let new = uses_of(reports.iter().filter(|report| report.is_for_index));
+            for batch in new.chunks(NOTES_PER_COMMAND_MAX) {
+                is_indexed = is_indexed && is_done(self.meta.index_uses(job, batch).await);
             }
         }
+        let mut by_slot = HashMap::<SlotId, Vec<UseReport>>::new();
+        for report in reports {
+            by_slot.entry(report.counter.directory.slot()).or_default().push(report);
+        }
+        let send = |mut waiting: Vec<UseReport>| async move {
+            while !waiting.is_empty() {
+                let batch = waiting.split_off(waiting.len().saturating_sub(NOTES_PER_COMMAND_MAX));
+                if !is_done(self.send_uses(job, &uses_of(batch.iter())).await) {
+                    return batch.into_iter().chain(waiting).for_each(|report| counters.retry(report));
+                }
+                // The amounts have been added, and the times can be sent twice.
+                for report in batch.into_iter().filter(|report| report.is_for_index && !is_indexed) {
+                    counters
+                        .retry(UseReport { used: DirectoryUse { opens: 0, read_bytes: 0, ..report.used }, ..report });
+                }
+            }
+        };
+        stream::iter(by_slot.into_values()).for_each_concurrent(COMMANDS_MAX, send).await;
     }
 
-    /// A refusal is no failure, since it would be repeated.
-    async fn send_read_notes(&self, directories: &[InodeId]) -> Result<(), FsError> {
-        let mut batches = vec![directories];
+    async fn send_uses(&self, job: Option<&NamedJob>, used: &[(InodeId, DirectoryUse)]) -> Result<(), FsError> {
+        let mut batches = vec![used];
         while let Some(batch) = batches.pop() {
-            let notes = batch.iter().map(|directory| (*directory, Note::ReadAt(clock::now()))).collect();
-            match self.meta.annotate(notes).await {
+            let sent = if self.records_lineage() {
+                self.meta.record_uses(job, batch).await
+            } else {
+                let notes =
+                    batch.iter().filter_map(|(directory, used)| Some((*directory, Note::ReadAt(used.read?.last))));
+                self.meta.annotate(Vec::from_iter(notes)).await
+            };
+            match sent {
                 Ok(()) => {}
                 Err(error) if error.kind != ErrorKind::User => return Err(error),
                 // One directory that is refused, such as a removed one, must not hide the others.
                 Err(_) if batch.len() > 1 => batches.extend(batch.chunks(batch.len().div_ceil(2))),
-                Err(error) => tracing::debug!(%error, "the report of a read is refused"),
+                Err(error) => tracing::debug!(%error, "the report of a use is refused"),
             }
         }
         Ok(())
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+fn uses_of<'a>(reports: impl Iterator<Item = &'a UseReport>) -> Vec<(InodeId, DirectoryUse)> {
+    reports.map(|report| (report.counter.directory, report.used)).collect()
+}
 
-    #[test]
-    fn directory_waits_after_a_failed_report_until_one_succeeds() {
-        let notes = ReadNotes::new();
-        let [first, second] = [10, 11].map(InodeId);
-        assert!(notes.add(first));
-        assert_eq!(notes.finish_round(0), Some(RETRY_DELAY));
-        assert!(!notes.add(first) && !notes.add(second), "the task is still running");
-        assert_eq!(*notes.waiting.lock(), [first, second]);
-        assert_eq!(notes.finish_round(1), Some(DELAY));
-        assert_eq!(notes.finish_round(1), None);
-        assert!(!notes.add(first), "it was reported within the hour");
-        assert!(notes.add(InodeId(12)));
-    }
+/// A refusal is no failure, since it would be repeated.
+fn is_done(sent: Result<(), FsError>) -> bool {
+    let Err(error) = sent else { return true };
+    tracing::debug!(%error, "uses are not reported");
+    error.kind == ErrorKind::User
 }

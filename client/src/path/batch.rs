@@ -11,6 +11,7 @@
 use std::collections::BTreeMap;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::stream::{self, StreamExt};
@@ -24,6 +25,7 @@ use pando_types::{Attr, Errno, FileKind, FileName, FsError, InodeId, XattrName};
 use super::walk::checked_bytes;
 use super::{PathClient, is_directory, none_if, refuse_if};
 use crate::permission::{self, CHANGE_NAMES, EXECUTE, READ};
+use crate::use_counters::UseCounter;
 use crate::user_view::UserView;
 
 /// The directories of one batch that are asked at the same time.
@@ -36,6 +38,7 @@ pub type Shortcut<T> = Option<Result<T, FsError>>;
 pub struct ReadableFile {
     attr: Attr,
     content: Option<Content>,
+    uses: Option<Arc<UseCounter>>,
 }
 
 impl ReadableFile {
@@ -58,15 +61,16 @@ impl PathClient {
     /// Finds many files and checks that the user may read them, for [`Self::read_found`]. A result
     /// holds up to 16 KiB of its file.
     pub async fn find_batch(&self, paths: &[&Path]) -> Vec<Shortcut<ReadableFile>> {
-        let readable = |found: Result<NamedInode, FsError>| {
+        let readable = |found: Result<NamedInode, FsError>, parent: InodeId| {
             let found = found?;
             self.check_found(&found, READ)?;
             refuse_if(is_directory(&found.attr), Errno::EISDIR)?;
             let NamedInode { attr, content, .. } = found;
-            Ok((attr.kind == FileKind::File).then_some(ReadableFile { attr, content }))
+            let is_file = attr.kind == FileKind::File;
+            Ok(is_file.then(|| ReadableFile { attr, content, uses: self.client.note_unopened(parent, 0) }))
         };
-        let found = self.find_all(paths.iter().map(|path| plain_names(path)).collect(), true).await;
-        found.into_iter().map(|found| readable(found?).transpose()).collect()
+        let (found, parents) = self.find_with_parents(paths.iter().map(|path| plain_names(path)).collect(), true).await;
+        found.into_iter().zip(parents).map(|(found, parent)| readable(found?, parent).transpose()).collect()
     }
 
     /// [`Self::find_batch`] for paths with the offset and length that will be read. Small files
@@ -86,6 +90,9 @@ impl PathClient {
     pub async fn read_found(&self, file: &ReadableFile, offset: u64, length: usize) -> Shortcut<Bytes> {
         let length = file.bytes_in(offset, length as u64) as usize;
         let read = self.client.read_unopened(&file.attr, file.content.as_ref(), offset, length).await;
+        if let (Ok(Some(bytes)), Some(counter)) = (&read, &file.uses) {
+            counter.add_read(0, bytes.len() as u64);
+        }
         none_if(Errno::ENOENT, read).map(Option::flatten).transpose()
     }
 
@@ -197,10 +204,20 @@ impl PathClient {
     /// Resolves all paths together, one level of directories at a time. The `xattr` of a result is
     /// its access ACL.
     async fn find_all(&self, paths: Vec<Option<Vec<FileName>>>, content: bool) -> Vec<Shortcut<NamedInode>> {
+        self.find_with_parents(paths, content).await.0
+    }
+
+    /// Also gives the last directory that was searched for each path.
+    async fn find_with_parents(
+        &self,
+        paths: Vec<Option<Vec<FileName>>>,
+        content: bool,
+    ) -> (Vec<Shortcut<NamedInode>>, Vec<InodeId>) {
         let mut results = vec![None; paths.len()];
+        let mut parents = vec![self.root; paths.len()];
         let plain: Vec<usize> = (0..paths.len()).filter(|at| paths[*at].is_some()).collect();
         if plain.is_empty() || self.client.are_snapshots(self.root) {
-            return results;
+            return (results, parents);
         }
         let paths: Vec<Vec<FileName>> = paths.into_iter().map(Option::unwrap_or_default).collect();
         let mut level = vec![(self.find_root().await, plain)];
@@ -208,6 +225,7 @@ impl PathClient {
             let mut steps = Vec::new();
             for (found, through) in level {
                 if let Some(branch) = settle(found, through, |at| paths[at].len() == depth, &mut results) {
+                    branch.1.iter().for_each(|at| parents[*at] = branch.0.attr.inode);
                     steps.push(self.find_children(branch, &paths, depth, content));
                 }
             }
@@ -217,7 +235,7 @@ impl PathClient {
             let found: Vec<_> = stream::iter(steps).buffer_unordered(DIRECTORIES_PARALLEL_MAX).collect().await;
             level = found.into_iter().flatten().collect();
         }
-        results
+        (results, parents)
     }
 
     async fn find_root(&self) -> Result<NamedInode, FsError> {

@@ -154,7 +154,7 @@ impl TemporaryFile {
         });
         let left: Vec<Option<CloneRange>> = clones.buffered(CLONES_MAX).boxed().try_collect().await?;
         for range in left.into_iter().flatten() {
-            let source = self.hidden.owner.open(range.from).await?;
+            let source = self.hidden.owner.open(range.from, None).await?;
             self.copy(&source, range.from_offset..range.from_offset + range.length, range.to_offset).await?;
         }
         Ok(())

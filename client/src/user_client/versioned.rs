@@ -23,9 +23,12 @@ pub struct VersionedFile {
 }
 
 impl UserClient {
-    /// Opens a file that the user may read. ENOENT, ESTALE.
-    pub async fn open(&self, inode: InodeId) -> Result<VersionedFile, FsError> {
-        let opened = Box::pin(self.client().open(inode, OpenMode { read: true, ..OpenMode::default() })).await?;
+    /// Opens a file that the user may read. Its reads count for `directory`. ENOENT, ESTALE.
+    pub async fn open(&self, inode: InodeId, directory: Option<InodeId>) -> Result<VersionedFile, FsError> {
+        let mode = OpenMode { read: true, ..OpenMode::default() };
+        let opened = Box::pin(self.client().open_unnoted(inode, mode)).await?;
+        self.client().allow_session_for_reports();
+        self.client().note_open(&opened, mode, directory);
         self.client().hold(inode, true);
         Ok(VersionedFile { reader: self.clone(), inode, handle: opened.handle, version: opened.attr.version })
     }

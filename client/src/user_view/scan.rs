@@ -10,7 +10,8 @@ use pando_types::limits::DIR_ENTRIES_PER_PAGE_MAX;
 use pando_types::note::Note;
 use pando_types::project::ClusterActivity;
 use pando_types::request::{InodeRow, InodeSum, NameRow, ScanFilter};
-use pando_types::{Attr, Errno, FileName, FsError, InodeId, NamedSnapshot, Timestamp};
+use pando_types::uses::{UseKey, UseRecord};
+use pando_types::{Attr, Errno, FeatureLevel, FileName, FsError, InodeId, NamedSnapshot, Timestamp};
 
 use super::UserView;
 use crate::permission::{EXECUTE, READ};
@@ -90,6 +91,27 @@ impl UserView {
     /// Stores notes about files that the user may read.
     pub async fn annotate(&self, notes: Vec<(InodeId, Note)>) -> Result<(), FsError> {
         self.meta.annotate(notes).await
+    }
+
+    /// See [`pando_metaclient::Meta::uses`]. Empty in a cluster that records none.
+    pub async fn uses(&self, directories: &[InodeId], list: u64) -> Result<Vec<(UseKey, UseRecord)>, FsError> {
+        if self.meta.level() < FeatureLevel::USES {
+            return Ok(Vec::new());
+        }
+        self.meta.uses(directories, list).await
+    }
+
+    /// The bytes of a file that clones share. 0 in a cluster that cannot tell.
+    pub async fn shared_bytes(&self, file: InodeId) -> Result<u64, FsError> {
+        if self.meta.level() < FeatureLevel::USES {
+            return Ok(0);
+        }
+        self.meta.shared_bytes(file).await
+    }
+
+    /// The directory above one. The root is its own.
+    pub async fn parent(&self, directory: InodeId) -> Result<InodeId, FsError> {
+        Ok(self.meta.parent(directory).await?.inode)
     }
 
     /// The path of a directory from the root.

@@ -12,8 +12,16 @@ use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
 /// Options that are a flag of `pando mount` without a value.
-const SWITCHES: [&str; 7] =
-    ["async_close", "async_names", "cache_take_only", "http_allow_remote", "no_cache", "no_passthrough", "sync_names"];
+const SWITCHES: [&str; 8] = [
+    "async_close",
+    "async_names",
+    "cache_take_only",
+    "http_allow_remote",
+    "no_cache",
+    "no_lineage",
+    "no_passthrough",
+    "sync_names",
+];
 /// Options that are a flag of `pando mount` with a value.
 const SETTINGS: [&str; 9] = [
     "cache_group",

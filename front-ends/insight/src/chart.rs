@@ -30,21 +30,33 @@ fn shorten(label: &str) -> String {
     too_far.map_or(label.into(), |(at, letter)| format!("…{}", &label[at + letter.len_utf8()..]))
 }
 
-/// One bar for each of the first rows. `show` writes a value.
+/// Drops the bars of directories that are shown again in their parts.
+fn without_parents(bars: &mut Vec<(String, i64)>) {
+    let paths: Vec<String> = bars.iter().map(|(path, _)| path.clone()).collect();
+    bars.retain(|(path, _)| !paths.iter().any(|other| other != path && text::ancestor(other, path, 0).is_some()));
+}
+
+/// One bar for each of the first rows. `show` writes a value. The label may be of several columns,
+/// joined by `+`. A `/` at its end says that a row includes the rows below it.
 pub fn bars(title: &str, answer: &QueryAnswer, (label, value): (&str, &str), show: impl Fn(i64) -> String) -> String {
     let cell =
         |row: &[Value], name: &str| answer.columns.iter().position(|column| column == name).map(|at| row[at].clone());
     let bar = |row: &Vec<Value>| {
-        let label = cell(row, label).and_then(|label| label.as_str().map(str::to_owned)).unwrap_or_default();
+        let parts =
+            label.trim_end_matches('/').split('+').filter_map(|name| cell(row, name)?.as_str().map(str::to_owned));
+        let label = parts.collect::<Vec<_>>().join(" ");
         (label, cell(row, value).and_then(|value| value.as_i64()).unwrap_or(0))
     };
-    let bars: Vec<(String, i64)> = answer.rows.iter().take(BARS_MAX).map(bar).collect();
+    let mut bars: Vec<(String, i64)> = answer.rows.iter().take(BARS_MAX).map(bar).collect();
+    let is_cut = answer.total.rows > bars.len() as u64;
+    if label.ends_with('/') {
+        without_parents(&mut bars);
+    }
     let (low, high) = bars.iter().fold((0, 0), |(low, high), bar| (bar.1.min(low), bar.1.max(high)));
     let x =
         |value: i64| LABELS_END + 10.0 + BARS_WIDTH * (value as f64 - low as f64) / (high as f64 - low as f64).max(1.0);
     let height = TITLE_HEIGHT + ROW_HEIGHT * bars.len() + 12;
-    let part =
-        if answer.total.rows > bars.len() as u64 { format!(" (the first {})", bars.len()) } else { String::new() };
+    let part = if is_cut { format!(" (the first {})", bars.len()) } else { String::new() };
     let mut svg = format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{WIDTH}\" height=\"{height}\" \
          viewBox=\"0 0 {WIDTH} {height}\" \

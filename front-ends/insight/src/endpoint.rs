@@ -1,4 +1,4 @@
-//! Sends messages to an endpoint of OpenAI's chat completions, and adapts to what it accepts.
+//! Asks an endpoint of OpenAI's chat completions or embeddings, and adapts to what it accepts.
 //!
 //! Invariant: neither the key nor the address is ever in an error.
 
@@ -9,16 +9,61 @@ use parking_lot::Mutex;
 use reqwest::{StatusCode, Url};
 use serde_json::{Value, json};
 
-use super::QUOTED_BYTES_MAX;
 use crate::error::{InsightError, Result, failed};
-use crate::limits::{BUSY_PAUSE_MAX, BUSY_TRIES_MAX, REPLY_BYTES_MAX, REPLY_TOKENS_MAX, THINKING_TOKENS_MAX};
+use crate::limits::{
+    BUSY_PAUSE_MAX, BUSY_TRIES_MAX, REPLY_BYTES_MAX, REPLY_TOKENS_MAX, THINKING_TOKENS_MAX, VECTORS_REPLY_BYTES_MAX,
+};
 use crate::text;
 
+/// The part of a reply that an error repeats.
+pub(crate) const QUOTED_BYTES_MAX: usize = 300;
+/// A text that is refused at this length is not refused for its length.
+const EMBEDDED_BYTES_MIN: usize = 100;
 /// The keys that limit a reply, in the order in which they are tried.
 const TOKEN_KEYS: [&str; 2] = ["max_tokens", "max_completion_tokens"];
 
+/// What an endpoint does, and how its settings are called.
+#[derive(Debug, Clone, Copy)]
+pub struct EndpointKind {
+    path: &'static str,
+    reply_bytes_max: usize,
+    address_flag: &'static str,
+    model_flag: &'static str,
+    pub key_variable: &'static str,
+}
+
+impl EndpointKind {
+    pub const CHAT: EndpointKind = EndpointKind {
+        path: "/chat/completions",
+        reply_bytes_max: REPLY_BYTES_MAX,
+        address_flag: "--endpoint",
+        model_flag: "--model",
+        key_variable: "PANDO_MODEL_KEY",
+    };
+    pub const EMBEDDINGS: EndpointKind = EndpointKind {
+        path: "/embeddings",
+        reply_bytes_max: VECTORS_REPLY_BYTES_MAX,
+        address_flag: "--embeddings",
+        model_flag: "--embeddings-model",
+        key_variable: "PANDO_EMBEDDINGS_KEY",
+    };
+}
+
+#[derive(serde::Deserialize)]
+struct EmbeddingsReply {
+    data: Vec<EmbeddedText>,
+}
+
+#[derive(serde::Deserialize)]
+struct EmbeddedText {
+    #[serde(default)]
+    index: usize,
+    embedding: Vec<f32>,
+}
+
 /// Where a model is asked. It has no `Debug`, because of the key.
 pub struct ModelEndpoint {
+    kind: EndpointKind,
     http: reqwest::Client,
     url: Url,
     model: Option<String>,
@@ -72,9 +117,10 @@ struct EndpointReply {
 }
 
 impl ModelEndpoint {
-    /// `base` is the address before `/chat/completions`. Plain HTTP to another machine needs
+    /// `base` is the address before the path of its kind. Plain HTTP to another machine needs
     /// `allows_plain`.
     pub fn new(
+        kind: EndpointKind,
         base: &str,
         model: Option<String>,
         key: Option<String>,
@@ -84,8 +130,8 @@ impl ModelEndpoint {
         let url = Url::parse(base.trim()).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
         let mut url =
             url.ok_or_else(|| failed("the endpoint is not an address; write it like http://127.0.0.1:8080/v1"))?;
-        let path = url.path().trim_end_matches('/').trim_end_matches("/chat/completions").to_owned();
-        url.set_path(&format!("{path}/chat/completions"));
+        let path = url.path().trim_end_matches('/').trim_end_matches(kind.path).to_owned();
+        url.set_path(&format!("{path}{}", kind.path));
         let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
         let is_local = host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback());
         if url.scheme() == "http" && !is_local && !allows_plain {
@@ -99,7 +145,8 @@ impl ModelEndpoint {
         http = if url.scheme() == "http" { http.tls_certs_only([]) } else { http };
         let key = key.map(|key| key.trim().to_owned()).filter(|key| !key.is_empty());
         Ok(ModelEndpoint {
-            http: http.build().map_err(unreachable)?,
+            kind,
+            http: http.build().map_err(|error| unreachable(kind, error))?,
             url,
             model,
             key,
@@ -109,11 +156,37 @@ impl ModelEndpoint {
     }
 
     /// The model's answer, without its thinking.
-    pub(super) async fn complete(&self, messages: &[Value], format: Option<Value>) -> Result<String> {
-        let late = |_| failed("the model has not answered in time; raise --model-time-max, or use a faster one");
+    pub(crate) async fn complete(&self, messages: &[Value], format: Option<Value>) -> Result<String> {
         let answer =
             tokio::time::timeout(self.time_max, self.negotiate(messages, format.as_ref())).await.map_err(late)??;
         Ok(answer.rsplit("</think>").next().unwrap_or_default().trim().to_owned())
+    }
+
+    /// A vector for each text. Texts that are too long for the model are cut.
+    pub(crate) async fn embed(&self, texts: &[&str]) -> Result<Vec<Vec<f32>>> {
+        let mut length = texts.iter().map(|text| text.len()).max().unwrap_or(0);
+        loop {
+            let input: Vec<&str> = texts.iter().map(|text| &text[..text.floor_char_boundary(length)]).collect();
+            let sent = tokio::time::timeout(self.time_max, self.send_until_free(json!({ "input": input })));
+            let reply = sent.await.map_err(late)??;
+            if reply.status.is_success() {
+                let mut data =
+                    serde_json::from_str(&reply.text).map_or(Vec::new(), |reply: EmbeddingsReply| reply.data);
+                if data.len() != texts.len() || data.iter().any(|one| one.embedding.is_empty()) {
+                    return Err(failed("the endpoint's answer has no vector for each text; check --embeddings"));
+                }
+                data.sort_by_key(|one| one.index);
+                return Ok(data.into_iter().map(|one| one.embedding).collect());
+            }
+            let is_about_length = ["too l", "tokens", "context"].iter().any(|words| reply.text.contains(words));
+            if !matches!(reply.status.as_u16(), 400 | 413 | 422 | 500)
+                || !is_about_length
+                || length < EMBEDDED_BYTES_MIN
+            {
+                return Err(self.refusal(&reply));
+            }
+            length /= 2;
+        }
     }
 
     async fn negotiate(&self, messages: &[Value], format: Option<&Value>) -> Result<String> {
@@ -168,12 +241,13 @@ impl ModelEndpoint {
         if let Some(key) = &self.key {
             request = request.bearer_auth(key);
         }
-        let mut response = request.send().await.map_err(unreachable)?;
+        let mut response = request.send().await.map_err(|error| unreachable(self.kind, error))?;
         let mut bytes = Vec::new();
-        while let Some(chunk) = response.chunk().await.map_err(unreachable)? {
+        while let Some(chunk) = response.chunk().await.map_err(|error| unreachable(self.kind, error))? {
             bytes.extend_from_slice(&chunk);
-            if bytes.len() > REPLY_BYTES_MAX {
-                return Err(failed("the endpoint's answer does not end; check --endpoint, or use another model"));
+            if bytes.len() > self.kind.reply_bytes_max {
+                let flag = self.kind.address_flag;
+                return Err(failed(format!("the endpoint's answer does not end; check {flag}, or use another model")));
             }
         }
         let seconds = response.headers().get("retry-after").and_then(|value| value.to_str().ok()?.parse().ok());
@@ -185,19 +259,26 @@ impl ModelEndpoint {
         // Some endpoints repeat the key that they refuse.
         let words = self.key.as_ref().map_or_else(|| reply.text.clone(), |key| reply.text.replace(key, "[key]"));
         let words = text::shorten(words.trim(), QUOTED_BYTES_MAX);
+        let EndpointKind { address_flag, model_flag, key_variable, .. } = self.kind;
         let advice = match reply.status.as_u16() {
-            429 | 500.. => "try again later",
-            400 | 404 if self.model.is_none() => "give the model's name with --model, and check --endpoint",
-            _ => "check --endpoint, --model and PANDO_MODEL_KEY",
+            429 | 500 | 502.. => "try again later".to_owned(),
+            400 | 404 if self.model.is_none() => {
+                format!("give the model's name with {model_flag}, and check {address_flag}")
+            }
+            _ => format!("check {address_flag}, {model_flag} and {key_variable}"),
         };
         failed(format!("the endpoint answered {}: {words}; {advice}", reply.status))
     }
 }
 
+fn late(_: tokio::time::error::Elapsed) -> InsightError {
+    failed("the model has not answered in time; raise --model-time-max, or use a faster one")
+}
+
 /// The address is left out, since it may have a secret.
-fn unreachable(error: reqwest::Error) -> InsightError {
+fn unreachable(kind: EndpointKind, error: reqwest::Error) -> InsightError {
     let error = error.without_url();
     let causes = std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source());
     let cause = causes.last().map(ToString::to_string).unwrap_or_default();
-    failed(format!("cannot ask the endpoint: {cause}; check --endpoint, and that its server runs"))
+    failed(format!("cannot ask the endpoint: {cause}; check {}, and that its server runs", kind.address_flag))
 }

@@ -15,7 +15,7 @@ use pando_client::user_view::{FoundInode, UserView};
 use pando_types::acl::READ;
 use pando_types::limits::DIR_ENTRIES_PER_PAGE_MAX;
 use pando_types::note::Note;
-use pando_types::request::{DirectoryEntry, NameRow, ScanFilter};
+use pando_types::request::{DirectoryEntry, NameRow, NamedInode, ScanFilter};
 use pando_types::{Attr, FileKind, FileName, InodeId};
 
 use crate::connection::unless_gone;
@@ -23,8 +23,8 @@ use crate::error::Result;
 use crate::formats::FileDescription;
 use crate::limits::REQUESTS_MAX;
 use crate::names::{self, NamePages};
-use crate::text;
 use crate::tree::{DirectoryTree, LIST};
+use crate::{layouts, text};
 
 /// One name. Only the walk of a tree gives directories.
 pub(crate) struct FileRow {
@@ -108,6 +108,17 @@ pub(crate) fn list(asker: &UserView, tree: &Arc<DirectoryTree>, directory: Inode
         retain(pages, move |row| row.parent == directory && row.has_links())
     };
     plain.chain(stream::once(linked).flatten()).boxed()
+}
+
+/// One file of an open directory of a tree, with its description.
+pub(crate) async fn find(asker: &UserView, tree: &DirectoryTree, path: &str) -> Result<Option<FileRow>> {
+    let Some(parent) = tree.open_at(layouts::parent_of(path)).map(|directory| directory.attr.inode) else {
+        return Ok(None);
+    };
+    let Ok(name) = FileName::new(&text::to_name(layouts::name_of(path))) else { return Ok(None) };
+    let Some(found) = asker.lookup::<NamedInode>(parent, &name, false).await? else { return Ok(None) };
+    let row = NameRow { parent, name, inode: found.attr.inode, found: None };
+    Ok(to_files(asker, tree, asker.complete_names(vec![row], ScanFilter::FILES, true, false).await?).await?.pop())
 }
 
 pub(crate) fn retain(pages: FilePages, keeps: impl Fn(&FileRow) -> bool + Send + 'static) -> FilePages {

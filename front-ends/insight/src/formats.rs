@@ -5,6 +5,7 @@
 //! is beyond a reader gets a remark.
 
 pub mod arrow;
+pub mod facts;
 pub mod gguf;
 mod identify;
 pub mod json_lines;
@@ -14,6 +15,7 @@ pub mod pickle;
 pub mod pytorch;
 pub mod safetensors;
 mod tensors;
+mod training;
 pub mod webdataset;
 
 use std::collections::BTreeMap;
@@ -55,6 +57,8 @@ pub struct FileDescription {
     pub error: Option<String>,
     /// Why something is left out, although the file may be sound.
     pub remark: Option<String>,
+    /// What it says about a model, a dataset or a run.
+    pub facts: Option<facts::FileFacts>,
 }
 
 impl FileDescription {
@@ -108,6 +112,9 @@ impl FileDescription {
         let mut fields: BTreeMap<String, Value> =
             serde_json::to_value(self).and_then(serde_json::from_value).unwrap_or_default();
         fields.retain(|_, value| !value.is_null());
+        if let Some(Value::Object(facts)) = fields.get_mut("facts") {
+            facts.retain(|_, value| !value.is_null());
+        }
         serde_json::to_string(&fields).unwrap_or_default()
     }
 }
@@ -183,11 +190,11 @@ fn cut_short() -> io::Error {
     invalid("the file is cut short")
 }
 
-fn invalid(why: impl ToString) -> io::Error {
+pub(crate) fn invalid(why: impl ToString) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, why.to_string())
 }
 
-fn read_at(file: &mut (impl Read + Seek), offset: u64, length: u64) -> io::Result<Vec<u8>> {
+pub(crate) fn read_at(file: &mut (impl Read + Seek), offset: u64, length: u64) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     file.seek(SeekFrom::Start(offset))?;
     file.take(length).read_to_end(&mut bytes)?;

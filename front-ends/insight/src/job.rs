@@ -22,6 +22,8 @@ pub struct QueryScope {
     pub tenant: Option<TenantName>,
     pub top: TopDirectory,
     pub user: User,
+    /// The answer goes to a model that may not get the text of files.
+    pub hides_text: bool,
 }
 
 /// The directory that a question is confined to.
@@ -54,6 +56,8 @@ pub(crate) struct RelayedQuery {
     pub query: SqlQuery,
     pub rows_max: u64,
     pub limits: WorkerLimits,
+    #[serde(default)]
+    pub hides_text: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

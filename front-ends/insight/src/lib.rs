@@ -6,19 +6,26 @@
 
 pub mod ask;
 pub mod chart;
+mod client_file;
 mod connection;
+pub mod endpoint;
 mod error;
 mod files;
 pub mod formats;
 pub mod job;
+mod layouts;
 pub mod limits;
+mod locate;
+pub mod looks;
 pub mod mcp;
 mod names;
 pub mod place;
 pub mod reading;
 pub mod reports;
 pub mod runner;
+mod samples;
 pub mod schema;
+pub mod search;
 mod sql;
 mod tables;
 mod text;

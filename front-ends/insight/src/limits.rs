@@ -56,3 +56,28 @@ pub const FOOTER_MEMORY_BYTES_MAX: u64 = 512 << 20;
 pub const LAST_LINE_TIME_MAX: Duration = Duration::from_secs(5);
 /// A chart with more bars cannot be read.
 pub const BARS_MAX: usize = 60;
+/// A configuration or an index of shards. Those of the largest datasets have a few MiB.
+pub const SETTINGS_BYTES_MAX: u64 = 8 << 20;
+/// The state of Hugging Face's Trainer, which has a line for each logged step.
+pub const TRAINER_STATE_BYTES_MAX: u64 = 64 << 20;
+/// The start of a README that is kept. It fits into a note, and says what the thing is.
+pub const README_BYTES_MAX: usize = 1200;
+/// The text that `peek` gives, the samples in it, and the bytes that it may read for them.
+pub const PEEK_BYTES_MAX: usize = 4000;
+pub const PEEK_SAMPLES: usize = 3;
+pub const PEEK_READ_BYTES_MAX: u64 = 128 << 20;
+/// The jobs in the lineage of one path. Each takes a few requests.
+pub const LINEAGE_JOBS_MAX: usize = 2048;
+/// The cards of one search, which are in memory.
+pub const CARDS_MAX: usize = 200_000;
+/// The text of a card, which fits into the 512 tokens of a small model.
+pub const CARD_BYTES_MAX: usize = 1000;
+/// Text Embeddings Inference takes no more texts in one request.
+pub const CARDS_PER_REQUEST: usize = 32;
+/// A reply with so many vectors of 4,096 numbers.
+pub const VECTORS_REPLY_BYTES_MAX: usize = 8 << 20;
+/// The vectors in a user's cache: 200 MB with a small model.
+pub const KEPT_VECTORS_MAX: i64 = 400_000;
+/// The looks of a model before it answers, and the bytes of each. All fit into a small context.
+pub const MODEL_LOOKS_MAX: usize = 4;
+pub const LOOK_BYTES_MAX: usize = 5 << 10;

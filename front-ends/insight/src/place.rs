@@ -2,7 +2,7 @@
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 
@@ -68,20 +68,36 @@ impl QueryPlace {
         changed + &words[done..]
     }
 
-    /// A runner for a directory at or below the top. A relative path begins at the top.
-    pub(crate) fn narrow(&self, runner: &QueryRunner, directory: &str) -> Result<QueryRunner> {
-        let directory = Path::new(directory);
+    /// The way from the top to a path of an answer or of this machine. A relative one stays.
+    pub(crate) fn below_top<'a>(&self, path: &'a str) -> Result<&'a Path> {
+        let path = Path::new(path);
         let mut starts = [Some(self.top.as_str()), self.local.as_deref()].into_iter().flatten().collect::<Vec<_>>();
         starts.sort_by_key(|start| std::cmp::Reverse(start.len()));
-        let below = starts.into_iter().find_map(|start| directory.strip_prefix(start).ok()).unwrap_or(directory);
+        let below = starts.into_iter().find_map(|start| path.strip_prefix(start).ok()).unwrap_or(path);
         if below.is_absolute() {
             return Err(InsightError::Statement(format!("the directory must be {} or below it", self.top)));
         }
+        Ok(below)
+    }
+
+    /// A runner for a directory at or below the top.
+    pub(crate) fn narrow(&self, runner: &QueryRunner, directory: &str) -> Result<QueryRunner> {
         let mut runner = runner.clone();
-        let below = text::to_name(&below.to_string_lossy());
+        let below = text::to_name(&self.below_top(directory)?.to_string_lossy());
         runner.scope.top.path.extend(Path::new(OsStr::from_bytes(&below)));
         Ok(runner)
     }
+
+    /// The path on this machine of a path of an answer. `None` without a mount.
+    pub fn local_path(&self, path: &str) -> Option<PathBuf> {
+        let below = Path::new(path).strip_prefix(&self.top).ok()?.to_str()?;
+        Some(OsStr::from_bytes(&text::to_name(&text::join(self.local.as_deref()?, below))).into())
+    }
+}
+
+/// Moves a runner's top up to its mount point or root. Returns the way down, as text.
+pub fn widen(runner: &mut QueryRunner) -> String {
+    text::of_name(std::mem::take(&mut runner.scope.top.path).as_os_str().as_bytes())
 }
 
 #[cfg(test)]

@@ -3,25 +3,26 @@
 //! Invariants: a note has the content version that was opened, so the servers drop it if the file
 //! changes. A damaged file gets a note that says so; a file that could not be read gets none.
 
-use std::io::{self, Read, Seek, SeekFrom};
 use std::sync::Arc;
 
 use base64::Engine;
 use futures::stream::{self, StreamExt, TryStreamExt};
+use pando_client::Client;
 use pando_client::user_view::{FoundInode, UserView};
-use pando_client::{Client, HandleId, OpenMode};
+use pando_types::FileKind;
 use pando_types::acl::READ;
 use pando_types::limits::NOTES_PER_COMMAND_MAX;
 use pando_types::note::Note;
-use pando_types::{FileKind, FsError};
 use tokio::runtime::Handle;
 
-use crate::connection::{self, unless_gone};
+use crate::client_file::{self, ClientFile};
+use crate::connection;
 use crate::error::{InsightError, Result, failed};
 use crate::files::{self, FileQuery, FileRow};
+use crate::formats::facts::SideFile;
 use crate::formats::{self, FileDescription, FileFinding, FileFormat, READERS_VERSION};
 use crate::job::{WorkerJob, WorkerLimits};
-use crate::limits::{CHECKSUM_PART_BYTES, FOOTER_MEMORY_BYTES_MAX, FOOTER_TIME_MAX, READERS_MAX};
+use crate::limits::{FOOTER_MEMORY_BYTES_MAX, FOOTER_TIME_MAX, READERS_MAX};
 use crate::runner::{AnswerPart, QueryRunner};
 use crate::tree::DirectoryTree;
 
@@ -112,7 +113,11 @@ async fn read_all(
 fn is_promising(row: &FileRow) -> bool {
     let name = row.name.as_bytes();
     let is_cached = row.directory.ends_with("/blobs") && name.len() == 64 && name.iter().all(u8::is_ascii_hexdigit);
-    is_cached || name == b".metadata" || name.ends_with(b".bin") || FileFormat::of_name(name).is_some()
+    is_cached
+        || side_file(row).is_some()
+        || name == b".metadata"
+        || name.ends_with(b".bin")
+        || FileFormat::of_name(name).is_some()
 }
 
 fn is_due(row: &FileRow, options: ReadingOptions) -> bool {
@@ -136,66 +141,44 @@ async fn read_file(
     if !asker.may(FoundInode { attr: &row.attr, is_plain: !row.may_have_acl }, READ).await? {
         return Ok(None);
     }
-    let mode = OpenMode { read: true, ..OpenMode::default() };
-    let Some(opened) = unless_gone(client.open_unnoted(row.attr.inode, mode).await)? else { return Ok(None) };
-    let (handle, size, runtime) = (opened.handle, opened.attr.size, Handle::current());
-    let mut file = ClientFile {
-        client: client.clone(),
-        handle,
-        size,
-        runtime,
-        position: 0,
-        window: (0, Vec::new()),
-        failure: None,
-    };
     let named = FileFormat::of_name(row.name.as_bytes());
+    let side = side_file(row);
     let runner = runner.clone();
-    let description = tokio::task::spawn_blocking(move || file.describe(named, &runner, options)).await;
-    client.release(handle).await;
-    Ok(Some((opened.attr.version, description.map_err(failed)??)))
+    client_file::read(client, row.attr.inode, move |file| describe(file, named, side, &runner, options)).await
 }
 
-/// An open file for parsers that block.
-struct ClientFile {
-    client: Client,
-    handle: HandleId,
-    size: u64,
-    runtime: Handle,
-    position: u64,
-    /// The offset and bytes of the last read. Parsers read a few bytes at a time.
-    window: (u64, Vec<u8>),
-    /// Tells a failure of the store from a damaged file.
-    failure: Option<FsError>,
+fn side_file(row: &FileRow) -> Option<SideFile> {
+    SideFile::of(&row.directory, row.name.as_bytes())
 }
 
-impl ClientFile {
-    fn describe(
-        &mut self,
-        named: Option<FileFormat>,
-        runner: &QueryRunner,
-        options: ReadingOptions,
-    ) -> Result<FileDescription> {
-        let size = self.size;
-        let (format, found) = match formats::examine(self, size, named, options.counts_samples) {
-            FileFinding::Unknown => (None, FileDescription::default()),
-            FileFinding::Described(format, found) => (Some(format), *found),
-            FileFinding::ParquetFooter(footer) => {
-                (Some(FileFormat::Parquet), self.runtime.block_on(parse_footer(runner, &footer))?)
-            }
-        };
-        let checksum = formats::checksum(self, size);
-        if let Some(failure) = self.failure.take() {
-            return Err(failure.into());
+fn describe(
+    mut file: ClientFile,
+    named: Option<FileFormat>,
+    side: Option<SideFile>,
+    runner: &QueryRunner,
+    options: ReadingOptions,
+) -> Result<FileDescription> {
+    let size = file.size;
+    let (format, found) = match formats::examine(&mut file, size, named, options.counts_samples) {
+        FileFinding::Unknown => {
+            let facts = side.and_then(|side| side.read(&mut file, size));
+            (None, FileDescription { facts, ..FileDescription::default() })
         }
-        Ok(FileDescription {
-            checksum: Some(checksum.map_err(failed)?),
-            format: format.map(|format| format.name().to_owned()),
-            named_as: named.map(|format| format.name().to_owned()),
-            was_parsed: true,
-            readers_version: READERS_VERSION,
-            ..found
-        })
-    }
+        FileFinding::Described(format, found) => (Some(format), *found),
+        FileFinding::ParquetFooter(footer) => {
+            (Some(FileFormat::Parquet), Handle::current().block_on(parse_footer(runner, &footer))?)
+        }
+    };
+    let checksum = formats::checksum(&mut file, size);
+    file.check()?;
+    Ok(FileDescription {
+        checksum: Some(checksum.map_err(failed)?),
+        format: format.map(|format| format.name().to_owned()),
+        named_as: named.map(|format| format.name().to_owned()),
+        was_parsed: true,
+        readers_version: READERS_VERSION,
+        ..found
+    })
 }
 
 async fn parse_footer(runner: &QueryRunner, footer: &[u8]) -> Result<FileDescription> {
@@ -212,35 +195,5 @@ async fn parse_footer(runner: &QueryRunner, footer: &[u8]) -> Result<FileDescrip
             Ok(found.unwrap_or_else(|| formats::damaged(&"its footer cannot be parsed")))
         }
         Err(error) => Err(error),
-    }
-}
-
-impl Read for ClientFile {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.position >= self.size {
-            return Ok(0);
-        }
-        if !(self.window.0..self.window.0 + self.window.1.len() as u64).contains(&self.position) {
-            let length = buffer.len().clamp(CHECKSUM_PART_BYTES as usize, 1 << 20);
-            match self.runtime.block_on(self.client.read(self.handle, self.position, length)) {
-                Ok(bytes) => self.window = (self.position, bytes.to_vec()),
-                Err(error) => return Err(io::Error::other(self.failure.insert(error).detail.clone())),
-            }
-        }
-        let count = (&self.window.1[(self.position - self.window.0) as usize..]).read(buffer)?;
-        self.position += count as u64;
-        Ok(count)
-    }
-}
-
-impl Seek for ClientFile {
-    fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
-        let position = match to {
-            SeekFrom::Start(offset) => Some(offset),
-            SeekFrom::End(offset) => self.size.checked_add_signed(offset),
-            SeekFrom::Current(offset) => self.position.checked_add_signed(offset),
-        };
-        self.position = position.ok_or(io::ErrorKind::InvalidInput)?;
-        Ok(self.position)
     }
 }

@@ -28,7 +28,12 @@ pub const REPORTS: &[SqlReport] = reports![
     "duplicates",
     "checkpoints",
     "hot",
-    "formats"
+    "formats",
+    "models",
+    "datasets",
+    "runs",
+    "heat",
+    "cleanup"
 ];
 
 /// A statement with a name.

@@ -54,7 +54,8 @@ pub struct QueryAnswer {
 }
 
 impl QueryRunner {
-    /// Fails with [`InsightError::Statement`] if the statement would be refused. Asks no server.
+    /// Fails with [`InsightError::Statement`] if the statement would be refused, or has text in
+    /// double quotes. Asks no server.
     pub async fn check(&self, query: &SqlQuery) -> Result<()> {
         self.run_job(WorkerJob::Check(query.clone()), |_| true).await.map(drop)
     }
@@ -98,7 +99,8 @@ impl QueryRunner {
     pub(crate) async fn run_job(&self, job: WorkerJob, mut take: impl FnMut(AnswerPart) -> bool) -> Result<RowCount> {
         match (&self.relay, job) {
             (Some(relay), WorkerJob::Run { scope, query, rows_max }) => {
-                let query = RelayedQuery { path: scope.top.path, query, rows_max, limits: self.limits };
+                let hides_text = scope.hides_text;
+                let query = RelayedQuery { path: scope.top.path, query, rows_max, limits: self.limits, hides_text };
                 let outcome = tokio::time::timeout(self.limits.time, relay::ask(relay.clone(), query, take)).await;
                 outcome.unwrap_or_else(|_| Err(self.too_long()))
             }
@@ -118,7 +120,8 @@ impl QueryRunner {
         F: Future<Output = Result<Option<T>>>,
     {
         let mut command = Command::new(&self.worker.0);
-        command.args(&self.worker.1).env_remove("PANDO_MODEL_KEY").env("RUST_BACKTRACE", "0").kill_on_drop(true);
+        command.args(&self.worker.1).env("RUST_BACKTRACE", "0").kill_on_drop(true);
+        command.env_remove("PANDO_MODEL_KEY").env_remove("PANDO_EMBEDDINGS_KEY");
         let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
         let mut child = child.map_err(|error| failed(format!("cannot start a process for the query: {error}")))?;
         let line = serde_json::to_vec(&(self.limits, job)).map_err(failed)?;
@@ -187,6 +190,11 @@ async fn read_answer(
 }
 
 impl QueryAnswer {
+    /// A value of one of its rows. NULL for an unknown column.
+    pub fn cell<'a>(&self, row: &'a [Value], column: &str) -> &'a Value {
+        self.columns.iter().position(|name| name == column).and_then(|at| row.get(at)).unwrap_or(&Value::Null)
+    }
+
     /// JSON for a model: escaped, and within the limits on rows and bytes.
     pub fn for_model(&self) -> String {
         self.for_model_within(MODEL_ANSWER_BYTES_MAX)

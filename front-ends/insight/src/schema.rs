@@ -9,12 +9,13 @@ pub(crate) struct SchemaTable {
     pub name: &'static str,
     pub about: &'static str,
     pub columns: &'static [SchemaColumn],
-    /// It is called with the name of a snapshot.
-    pub takes_snapshot: bool,
+    /// What it is called with.
+    pub argument: Option<&'static str>,
 }
 
 pub(crate) const INTEGER: &str = "INTEGER";
 pub(crate) const TEXT: &str = "TEXT";
+const REAL: &str = "REAL";
 
 /// Whether a name is that of a column with seconds since 1970, in any table.
 pub(crate) fn is_time(name: &str) -> bool {
@@ -88,6 +89,119 @@ const CHECKPOINTS: &[SchemaColumn] = &[
     ("bytes", INTEGER, ""),
     ("written_at", INTEGER, ""),
     ("read_at", INTEGER, "NULL if never"),
+    ("loss", REAL, ""),
+    ("eval_loss", REAL, ""),
+    ("is_best", INTEGER, ""),
+];
+
+const MODELS: &[SchemaColumn] = &[
+    ("path", TEXT, ""),
+    ("name", TEXT, ""),
+    ("owner", TEXT, ""),
+    ("layout", TEXT, "huggingface, lightning, deepspeed, megatron, pando, or the format"),
+    ("format", TEXT, ""),
+    ("architecture", TEXT, ""),
+    ("parameters", INTEGER, "without the optimizer"),
+    ("precision", TEXT, "like BF16"),
+    ("optimizer_parameters", INTEGER, ""),
+    ("optimizer_size", INTEGER, ""),
+    ("is_checkpoint", INTEGER, "1 if it is a checkpoint of a run"),
+    ("files", INTEGER, ""),
+    ("size", INTEGER, ""),
+    ("unread", INTEGER, "files that `pando insight read` has not seen"),
+    ("damaged", INTEGER, ""),
+    ("written_at", INTEGER, ""),
+    ("read_at", INTEGER, ""),
+];
+
+const DATASETS: &[SchemaColumn] = &[
+    ("path", TEXT, ""),
+    ("name", TEXT, ""),
+    ("owner", TEXT, ""),
+    ("format", TEXT, "like parquet, jsonl or images"),
+    ("samples", INTEGER, ""),
+    ("is_estimated", INTEGER, ""),
+    ("columns", TEXT, "JSON list"),
+    ("splits", TEXT, "JSON: samples by split, like {\"train\":90}"),
+    ("files", INTEGER, ""),
+    ("size", INTEGER, ""),
+    ("unread", INTEGER, ""),
+    ("damaged", INTEGER, ""),
+    ("written_at", INTEGER, ""),
+    ("read_at", INTEGER, ""),
+];
+
+const RUNS: &[SchemaColumn] = &[
+    ("path", TEXT, ""),
+    ("name", TEXT, ""),
+    ("owner", TEXT, ""),
+    ("layout", TEXT, ""),
+    ("architecture", TEXT, ""),
+    ("parameters", INTEGER, ""),
+    ("steps", INTEGER, "of the last checkpoint"),
+    ("loss", REAL, "the last"),
+    ("eval_loss", REAL, "the last"),
+    ("checkpoints", INTEGER, "how many"),
+    ("bytes", INTEGER, "of its checkpoints"),
+    ("last", TEXT, "path of the last checkpoint"),
+    ("best", TEXT, "path of the best checkpoint"),
+    ("best_eval_loss", REAL, ""),
+    ("written_at", INTEGER, ""),
+];
+
+const DELETIONS: &[SchemaColumn] = &[
+    ("path", TEXT, ""),
+    ("run", TEXT, ""),
+    ("version", TEXT, ""),
+    ("newer", INTEGER, ""),
+    ("bytes", INTEGER, ""),
+    ("written_at", INTEGER, ""),
+    ("read_at", INTEGER, ""),
+    ("keep_reason", TEXT, "NULL if it may go"),
+    ("has_unknown_reader", INTEGER, ""),
+    ("freed_bytes", INTEGER, ""),
+    ("linked_bytes", INTEGER, ""),
+    ("snapshot_bytes", INTEGER, ""),
+    ("cloned_bytes", INTEGER, ""),
+];
+
+const CARDS: &[SchemaColumn] = &[
+    ("path", TEXT, ""),
+    ("kind", TEXT, "model, dataset, run or directory"),
+    ("summary", TEXT, ""),
+    ("text", TEXT, "start of its README"),
+];
+
+const LINEAGE: &[SchemaColumn] = &[
+    ("direction", TEXT, "'before': what went into PATH; 'after': what was made from it"),
+    ("depth", INTEGER, "1 for the jobs that used PATH itself"),
+    ("job", TEXT, ""),
+    ("owner", TEXT, ""),
+    ("input", TEXT, "path that the job read"),
+    ("input_kind", TEXT, "checkpoint, model, dataset or other"),
+    ("output", TEXT, "path that it then wrote"),
+    ("output_kind", TEXT, ""),
+    ("read_at", INTEGER, ""),
+    ("written_at", INTEGER, ""),
+    ("is_cut", INTEGER, "1 if rows may be missing"),
+];
+
+const JOBS: &[SchemaColumn] = &[
+    ("directory", TEXT, ""),
+    ("job", TEXT, ""),
+    ("owner", TEXT, ""),
+    ("first_read_at", INTEGER, ""),
+    ("read_at", INTEGER, ""),
+    ("written_at", INTEGER, ""),
+    ("opens", INTEGER, ""),
+    ("read_bytes", INTEGER, ""),
+];
+
+const HEAT: &[SchemaColumn] = &[
+    ("directory", TEXT, ""),
+    ("day_at", INTEGER, "start of the day"),
+    ("opens", INTEGER, ""),
+    ("read_bytes", INTEGER, ""),
 ];
 
 const CONTENTS: &[SchemaColumn] = &[
@@ -118,22 +232,30 @@ const ACTIVITY: &[SchemaColumn] =
     &[("directory", TEXT, ""), ("operations", INTEGER, ""), ("waited_ms", INTEGER, "for their turn, summed")];
 
 const fn table(name: &'static str, columns: &'static [SchemaColumn], about: &'static str) -> SchemaTable {
-    SchemaTable { name, about, columns, takes_snapshot: false }
+    SchemaTable { name, about, columns, argument: None }
 }
 
 pub(crate) const TABLES: &[SchemaTable] = &[
     table("files", FILES, "every name that is not a directory"),
     table("directories", DIRECTORIES, "every directory; sums are NULL if it cannot be listed"),
     table("usage", USAGE, "fast sums: use sum(inodes), sum(size) and sum(bytes) with GROUP BY, never count(*)"),
-    table("checkpoints", CHECKPOINTS, "directories of pando checkpoint, or named like checkpoint-500 or step_500"),
+    table("checkpoints", CHECKPOINTS, "those of pando checkpoint, or named like checkpoint-500 or step=500.ckpt"),
+    table("models", MODELS, "each model, with its shards added up"),
+    table("datasets", DATASETS, "each dataset"),
+    table("runs", RUNS, "each directory with checkpoints"),
+    table("deletions", DELETIONS, "for each checkpoint, why it must stay or what deleting it frees"),
+    table("cards", CARDS, "a few words about each thing"),
+    SchemaTable { argument: Some("path"), ..table("lineage", LINEAGE, "the jobs that wrote or read PATH") },
+    table("jobs", JOBS, "what each job did in each directory"),
+    table("heat", HEAT, "reads by directory and day"),
     table("contents", CONTENTS, "what `pando insight read` has found in files that have not changed since"),
     table("snapshots", SNAPSHOTS, "every snapshot"),
     table("activity", ACTIVITY, "the busiest directories during one second; for administrators"),
     SchemaTable {
-        takes_snapshot: true,
+        argument: Some("snapshot"),
         ..table("files_at", FILES.split_at(FILES.len() - 2).0, "files in a snapshot, without storage and checksum")
     },
-    SchemaTable { takes_snapshot: true, ..table("usage_at", USAGE, "usage in a snapshot") },
+    SchemaTable { argument: Some("snapshot"), ..table("usage_at", USAGE, "usage in a snapshot") },
 ];
 
 const FUNCTIONS: &str = "\
@@ -142,6 +264,7 @@ unixepoch('now', '-7 days') or '2020-01-31' (UTC), show with datetime(mtime, 'un
 snapshot is given by its name or its path. Further functions:
   ancestor(path, top, n)  path cut to n names below top; NULL if it is not in top
   sha256(path)            reads the whole file; NULL if it cannot be opened
+  peek(path)              the start of a text file, or three samples
   link_target(path)       the text of a symbolic link
   group_name(gid), top_directory(), median(x), floor, ceil, log2, log10, ln, pow, sqrt, exp, REGEXP
 ";
@@ -149,14 +272,36 @@ snapshot is given by its name or its path. Further functions:
 /// All tables and functions, for people and models.
 pub fn describe() -> String {
     let mut text = String::new();
-    for SchemaTable { name, about, columns, takes_snapshot } in TABLES {
-        let argument = if *takes_snapshot { "('SNAPSHOT')" } else { "" };
-        writeln!(text, "{name}{argument}: {about}").expect("a string takes any text");
-        for (column, kind, meaning) in columns.iter().filter(|_| !takes_snapshot) {
-            text += format!("  {column:18}{kind:8} {meaning}").trim_end();
+    for table in TABLES {
+        writeln!(text, "{}: {}", table.call(), table.about).expect("a string takes any text");
+        for (column, kind, meaning) in table.own_columns() {
+            text += format!("  {column:20} {kind:8} {meaning}").trim_end();
             text.push('\n');
         }
         text.push('\n');
     }
     text + FUNCTIONS
+}
+
+/// The same in fewer tokens, for a model with a small context.
+pub(crate) fn describe_briefly() -> String {
+    let mut text = String::new();
+    for table in TABLES {
+        let column = |(name, _, meaning): &SchemaColumn| format!("{name} ({meaning})").replace(" ()", "");
+        let columns: Vec<String> = table.own_columns().iter().map(column).collect();
+        text += format!("{}: {}\n  {}", table.call(), table.about, columns.join(", ")).trim_end();
+        text.push('\n');
+    }
+    text + FUNCTIONS
+}
+
+impl SchemaTable {
+    fn call(&self) -> String {
+        self.argument.map_or(self.name.into(), |argument| format!("{}('{}')", self.name, argument.to_uppercase()))
+    }
+
+    /// A table of a snapshot has the columns of the live one.
+    fn own_columns(&self) -> &'static [SchemaColumn] {
+        if self.argument == Some("snapshot") { &[] } else { self.columns }
+    }
 }

@@ -11,6 +11,7 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use rusqlite::config::DbConfig;
 use rusqlite::functions::FunctionFlags;
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 use rusqlite::limits::Limit;
@@ -48,8 +49,10 @@ impl StatementContext {
     }
 }
 
+/// Also refuses a word in double quotes that is no column, which a run takes for text.
 pub(crate) fn check(tables: &Arc<Tables>, query: &SqlQuery) -> Result<()> {
     let connection = open(tables).map_err(failed)?.0;
+    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DQS_DML, false).map_err(failed)?;
     prepare(&connection, query).map(drop)
 }
 
@@ -128,7 +131,8 @@ fn add_functions(connection: &Connection, context: &Arc<StatementContext>) -> ru
     connection.create_scalar_function("top_directory", 0, FunctionFlags::SQLITE_DETERMINISTIC, move |_| {
         top.tables.top_directory().map_err(|error| top.fail(error))
     })?;
-    let of_paths: [(_, PathFunction); 2] = [("sha256", Tables::sha256), ("link_target", Tables::link_target)];
+    let of_paths: [(_, PathFunction); 3] =
+        [("sha256", Tables::sha256), ("peek", Tables::peek), ("link_target", Tables::link_target)];
     for (name, function) in of_paths {
         let context = AssertUnwindSafe(context.clone());
         connection.create_scalar_function(name, 1, FunctionFlags::SQLITE_UTF8, move |call| {

@@ -3,11 +3,20 @@
 //! Not here: SQLite (`sql.rs`). Invariants: no server is asked before a table is read. Conditions
 //! only save work: SQLite checks them again.
 
+mod cards;
+mod catalog;
 mod checkpoint_order;
+mod datasets;
+mod deletions;
 mod directories;
 mod file_cells;
+mod lineage;
+mod models;
+mod runs;
 mod snapshots;
+mod totals;
 mod usage;
+mod uses;
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -26,13 +35,14 @@ use rusqlite::types::Value;
 use tokio::runtime::Runtime;
 use tokio::sync::{OnceCell, mpsc};
 
+use self::catalog::{Catalog, CatalogDepth};
 use crate::connection::{self, unless_gone};
 use crate::error::{Result, failed};
 use crate::files::{self, FilePages, FileQuery, retain};
 use crate::job::QueryScope;
 use crate::limits::PAGES_AHEAD_MAX;
-use crate::text;
 use crate::tree::{DirectoryTree, find_top};
+use crate::{client_file, layouts, locate, samples, text};
 
 const NANOSECONDS: i64 = 1_000_000_000;
 /// The threads that receive and decode pages while SQLite works. Their stacks count as memory.
@@ -100,7 +110,8 @@ pub(crate) struct TableRequest {
     pub ranges: HashMap<&'static str, (i64, i64)>,
     /// The only value of text columns.
     pub texts: HashMap<&'static str, String>,
-    pub snapshot: String,
+    /// The snapshot or path that the table is called with.
+    pub argument: String,
 }
 
 impl TableRequest {
@@ -129,14 +140,22 @@ pub(crate) struct Tables {
     asker: OnceCell<UserView>,
     tree: OnceCell<Arc<DirectoryTree>>,
     client: OnceCell<Client>,
+    catalog: Mutex<Option<Arc<Catalog>>>,
     owners: OwnerNames,
 }
 
 impl Tables {
     pub fn new(scope: Option<QueryScope>) -> Result<Tables> {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(THREADS).enable_all().build();
-        let (asker, tree, client) = Default::default();
-        Ok(Tables { runtime: runtime.map_err(failed)?, scope, asker, tree, client, owners: OwnerNames::default() })
+        Ok(Tables {
+            runtime: runtime.map_err(failed)?,
+            scope,
+            asker: OnceCell::new(),
+            tree: OnceCell::new(),
+            client: OnceCell::new(),
+            catalog: Mutex::default(),
+            owners: OwnerNames::default(),
+        })
     }
 
     pub fn close(&self) {
@@ -165,16 +184,58 @@ impl Tables {
         self.tree.get_or_try_init(load).await
     }
 
+    async fn client(&self) -> Result<&Client> {
+        self.client.get_or_try_init(|| async { connection::client(self.scope()?).await }).await
+    }
+
+    async fn catalog(&self, depth: CatalogDepth) -> Result<Arc<Catalog>> {
+        let known = self.catalog.lock().clone();
+        if let Some(known) = known.filter(|known| known.depth >= depth) {
+            return Ok(known);
+        }
+        let catalog = Arc::new(Catalog::load(self, depth).await?);
+        *self.catalog.lock() = Some(catalog.clone());
+        Ok(catalog)
+    }
+
+    /// The tables that are made from the catalog.
+    async fn things(&self, table: &str, request: &TableRequest) -> Result<RowPages> {
+        let needs_notes = table != "checkpoints" || request.uses(&runs::NOTED_COLUMNS);
+        let catalog = self.catalog(if needs_notes { CatalogDepth::Notes } else { CatalogDepth::Names }).await?;
+        let owners = self.owners.clone();
+        Ok(match table {
+            "models" => {
+                let rows = models::find(&catalog).into_iter().map(|model| (model.path.clone(), model)).collect();
+                one_page(rows, move |(_, model), column| model.cell(column, &owners))
+            }
+            "datasets" => {
+                let rows = datasets::find(&catalog).into_iter().map(|data| (data.path.clone(), data)).collect();
+                one_page(rows, move |(_, dataset), column| dataset.cell(column, &owners))
+            }
+            "runs" => {
+                let runs = runs::find(&catalog).into_iter().filter(|run| run.is_training(&catalog));
+                let rows = runs.map(|run| (run.path.clone(), run)).collect();
+                one_page(rows, move |(_, run), column| run.cell(column, &catalog, &owners))
+            }
+            "cards" => cards::read(&catalog, self.scope()?.hides_text),
+            _ => runs::checkpoint_rows(catalog, owners),
+        })
+    }
+
     pub fn read(&self, table: &str, request: &TableRequest) -> Result<RowPages> {
         self.runtime.block_on(async {
             match table {
                 "files" | "contents" => Ok(self.read_ahead(self.live_files(table == "contents", request).await?)),
                 "files_at" => {
-                    Ok(self.read_ahead(without_directories(snapshots::walk(self, &request.snapshot).await?.1)))
+                    Ok(self.read_ahead(without_directories(snapshots::walk(self, &request.argument).await?.1)))
                 }
                 "usage" | "usage_at" => usage::read(self, request, table == "usage_at").await,
                 "directories" => directories::read(self, request).await,
-                "checkpoints" => directories::checkpoints(self).await,
+                "checkpoints" | "models" | "datasets" | "runs" | "cards" => self.things(table, request).await,
+                "deletions" => deletions::read(self).await,
+                "lineage" => lineage::read(self, &request.argument).await,
+                "jobs" => uses::jobs(self).await,
+                "heat" => uses::heat(self).await,
                 "activity" => directories::activity(self).await,
                 "snapshots" => snapshots::read(self).await,
                 other => Err(failed(format!("the table {other} has no rows defined"))),
@@ -250,6 +311,28 @@ impl Tables {
         })
     }
 
+    /// The start of a file that the asker can see and read.
+    pub fn peek(&self, path: &str) -> Result<Option<String>> {
+        self.runtime.block_on(async {
+            let scope = self.scope()?;
+            if scope.hides_text {
+                return Err(failed("a model gets the contents of files only with --contents"));
+            }
+            let asker = self.asker().await?;
+            let attr = locate::find(asker, &scope.top, path).await?.attr;
+            if attr.kind != FileKind::File || !asker.may((&attr).into(), READ).await? {
+                return Err(failed(format!("{path} is no file that this user can read")));
+            }
+            let path = path.to_owned();
+            let read = client_file::read(self.client().await?, attr.inode, move |file| {
+                let size = file.size;
+                let start = samples::peek(file, size, layouts::name_of(&path).as_bytes());
+                start.map_err(|error| failed(format!("cannot show {path}: {error}")))
+            });
+            Ok(read.await?.map(|(_, start)| start))
+        })
+    }
+
     /// The SHA-256 of a regular file that the asker can see and read.
     pub fn sha256(&self, path: &str) -> Result<Option<String>> {
         self.runtime.block_on(async {
@@ -259,7 +342,7 @@ impl Tables {
             if !asker.may((&attr).into(), READ).await? {
                 return Ok(None);
             }
-            let client = self.client.get_or_try_init(|| async { connection::client(self.scope()?).await }).await?;
+            let client = self.client().await?;
             let mode = OpenMode { read: true, ..OpenMode::default() };
             let Some(opened) = unless_gone(client.open_unnoted(attr.inode, mode).await)? else { return Ok(None) };
             let (mut digest, mut offset) = (ring::digest::Context::new(&ring::digest::SHA256), 0);
@@ -301,6 +384,10 @@ impl OwnerNames {
 
 fn count(number: impl Into<u64>) -> Value {
     Value::Integer(i64::try_from(number.into()).unwrap_or(i64::MAX))
+}
+
+fn optional<T>(value: Option<T>, cell: impl FnOnce(T) -> Value) -> Value {
+    value.map_or(Value::Null, cell)
 }
 
 fn string(text: &str) -> Value {

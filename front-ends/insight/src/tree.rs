@@ -147,6 +147,10 @@ impl DirectoryTree {
         self.by_inode.get(&inode).copied()
     }
 
+    pub fn position_of(&self, path: &str) -> Option<usize> {
+        self.by_path.get(path).copied()
+    }
+
     pub fn open(&self, inode: InodeId) -> Option<&TreeDirectory> {
         self.position(inode).map(|at| &self.directories[at]).filter(|directory| directory.is_open)
     }

@@ -3,6 +3,7 @@
 use std::io::{Cursor, Write};
 
 use base64::Engine;
+use pando_insight::formats::facts::SideFile;
 use pando_insight::formats::{self, FileDescription, FileFinding, parquet, pickle, pytorch, safetensors, webdataset};
 
 /// A dictionary with a float tensor of 2 x 300 under two names, as `torch.save` writes it.
@@ -151,4 +152,32 @@ fn random_damage_never_panics() {
         described += describe_as_all(&bytes).iter().inspect(|found| assert!(found.to_note().len() <= 4096)).count();
     }
     assert!(described > 100, "the damage must leave some files readable");
+}
+
+#[test]
+fn facts_of_damaged_side_files_fit_into_a_note() {
+    let long = "\\\"\u{1b}模 ".repeat(900);
+    let features: serde_json::Map<_, _> = (0..99).map(|at| (format!("{at}{}", &long[..70]), 0.into())).collect();
+    let settings = serde_json::json!({ "architectures": [long], "description": long, "features": features });
+    let files = [
+        (SideFile::Settings, settings.to_string()),
+        (SideFile::TrainerState, r#"{"best_model_checkpoint": "a/b", "log_history": [{"loss": NaN}]}"#.into()),
+        (SideFile::Cached, format!("---\nlanguage: [de, x]\ntags:\n- {long}\n---\n# {long}")),
+        (SideFile::Metrics, "step,val_loss\n1,0.5\n".into()),
+        (SideFile::Latest, long),
+        (SideFile::TokenIndex, format!("MMIDIDX\0\0{}", "\u{1}".repeat(25))),
+    ];
+    let mut random = fastrand::Rng::with_seed(1);
+    for round in 0..3000 {
+        let (kind, text) = &files[round % files.len()];
+        let mut bytes = text.clone().into_bytes();
+        let is_whole = round < files.len();
+        for _ in 0..if is_whole { 0 } else { random.usize(1..5) } {
+            let at = random.usize(..bytes.len().min(100));
+            bytes[at] = random.u8(..);
+        }
+        let facts = kind.read(&mut Cursor::new(&bytes), bytes.len() as u64);
+        assert!(facts.is_some() || !is_whole, "{kind:?}");
+        assert!(FileDescription { facts, ..Default::default() }.to_note().len() <= 3500);
+    }
 }

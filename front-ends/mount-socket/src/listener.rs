@@ -107,6 +107,7 @@ impl Admitted {
     async fn serve(&self, stream: UnixStream) -> io::Result<()> {
         let Admission { client, key, user_map, questions, .. } = &*self.0;
         let user = user_map(self.1.clone());
+        let process = nix::sys::socket::getsockopt(&stream, sockopt::PeerCredentials)?.pid();
         let (peer, hello) = SocketPeer::greet(stream, self.1.clone()).await?;
         let ticket = match hello {
             SocketRequest::Hello(text) => SocketTicket::parse(&text),
@@ -114,7 +115,8 @@ impl Admitted {
         };
         let ticket = ticket.filter(|ticket| ticket.is_valid_for(key, user.uid));
         let root = ticket.ok_or_else(|| violation("the caller has no valid ticket"))?.root;
-        session::serve(peer, client, root, user, &**questions).await
+        let job = client.for_job_of_thread(process as u32, user.uid).await;
+        session::serve(peer, job.as_ref().unwrap_or(client), root, user, &**questions).await
     }
 }
 

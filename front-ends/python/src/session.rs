@@ -87,6 +87,10 @@ impl ClusterSession {
         let user = User::new(geteuid().as_raw(), getegid().as_raw()).with_groups(groups);
         let mut runtime = ProcessRuntime::start()?;
         let client = wait(py, &runtime, Client::connect_as(address, config, tenant))?;
+        let client = client.for_own_job(user.uid);
+        if std::env::var_os("PANDO_NO_LINEAGE").is_some_and(|value| value == "true") {
+            client.disable_lineage();
+        }
         runtime.outages = Some(OutageLog::new(client.clone()));
         let paths = wait(py, &runtime, below(&client, &directory, user))?.with_umask(umask);
         Ok(ClusterSession { transport: Arc::new(ClusterTransport { client, paths, runtime }) })

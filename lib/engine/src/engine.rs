@@ -334,3 +334,5 @@ mod session_test;
 mod snapshots_test;
 #[cfg(test)]
 mod time_test;
+#[cfg(test)]
+mod uses_test;

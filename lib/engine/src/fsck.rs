@@ -189,6 +189,7 @@ impl<'v, V: View> Check<'v, V> {
             KeyKind::Retag => self.retag(InodeId(id), value)?,
             KeyKind::Detached => self.detached(InodeId(id), value)?,
             KeyKind::Foreign => self.foreign(key, value)?,
+            KeyKind::Use => self.use_record(key, value)?,
             KeyKind::Note => self.note(InodeId(id), value)?,
             KeyKind::Logged => self.logged(key, value)?,
             KeyKind::AccessKey => drop((keys::access_key::parse(rest)?, keys::access_key::decode(value)?)),

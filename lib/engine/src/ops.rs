@@ -54,6 +54,7 @@ mod split;
 mod staged;
 mod unfragment;
 mod unlink;
+mod uses;
 mod xattr;
 
 /// Why an operation did not happen.
@@ -223,6 +224,8 @@ fn dispatch<V: View>(txn: &mut Txn<'_, V>, op: OpId, command: &Command) -> Resul
         Command::UnlinkIf { parent, name, expected } => publish::unlink_if(txn, *parent, name, *expected),
         Command::SetAccessKey { id, key } => access_key::set(txn, *id, key.as_deref()),
         Command::Annotate { inodes, notes } => note::annotate(txn, inodes, notes),
+        Command::RecordUses { job, directories, uses } => uses::record(txn, job.as_deref(), directories, uses),
+        Command::IndexUses { job, uses } => uses::index(txn, job, uses),
         Command::Decide(_) | Command::NearQuota(_) => unreachable!("`execute` takes the commands that wrap another"),
     })
 }

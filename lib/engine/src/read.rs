@@ -23,6 +23,7 @@ mod segments;
 mod slot_links;
 mod small_extents;
 mod snapshot_view;
+mod uses;
 mod xattr;
 
 pub(crate) use admin::collect;
@@ -60,4 +61,5 @@ pub use segments::{
 pub use slot_links::{needed_links, slot_links, unlinked_slots};
 pub use small_extents::{RUN_EXTENTS_MIN, SmallRuns, small_runs, small_runs_of};
 pub use snapshot_view::SnapshotView;
+pub use uses::{shared_bytes, uses};
 pub use xattr::{getxattr, listxattr};

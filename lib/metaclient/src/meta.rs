@@ -28,6 +28,7 @@ mod scan;
 mod snapshot_names;
 mod snapshots;
 mod take_over;
+mod uses;
 
 use std::path::Path;
 use std::sync::Arc;

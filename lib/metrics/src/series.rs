@@ -127,5 +127,6 @@ pub fn request_kind(request: &Request) -> Option<&'static str> {
         Query::ReadDir(_) => "readdir",
         Query::ReadContent(_) | Query::ReadLink(_) | Query::GetXattr(_) | Query::ListXattr(_) => "read",
         Query::ReadNames(_) | Query::ReadLogged(_) | Query::ReadCopies(_) => "read",
+        Query::ReadUses(_) | Query::ReadSharedBytes(_) => "read",
     })
 }

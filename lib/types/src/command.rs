@@ -26,6 +26,7 @@ use crate::note::Note;
 use crate::project::{Amount, ProjectId, Projects, QuotaLeft, Round};
 use crate::shard_map::ShardMap;
 use crate::snapshot::{Schedule, Snapshots};
+use crate::uses::{DirectoryUse, NamedJob};
 
 mod attachment;
 mod clone;
@@ -391,6 +392,11 @@ pub enum Command {
     DeleteSnapshotAtHome { directory: InodeId, name: FileName, generation: Option<Generation> },
     /// A leader's step for such changes.
     AmendSnapshots(Box<crate::interim::SnapshotAmendment>),
+    /// Adds one use to the list of each directory, and notes when it was read. Skips those that are
+    /// gone. At most [`crate::limits::NOTES_PER_COMMAND_MAX`]. Reply: [`Reply::Done`].
+    RecordUses { job: Option<Box<NamedJob>>, directories: Vec<InodeId>, uses: Vec<DirectoryUse> },
+    /// Adds as many to the list of a job. The directories are not checked. Reply: [`Reply::Done`].
+    IndexUses { job: Box<NamedJob>, uses: Vec<(InodeId, DirectoryUse)> },
 }
 
 /// Whether the attribute of a [`Command::SetXattr`] may or must exist.

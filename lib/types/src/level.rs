@@ -78,6 +78,8 @@ impl FeatureLevel {
     pub const INTERIM_SNAPSHOTS: FeatureLevel = FeatureLevel(3);
     /// Shard 0 remembers the sessions that have lost staged segments.
     pub const LOST_SESSIONS: FeatureLevel = FeatureLevel(3);
+    /// Directories record which jobs have used them, and how much was read.
+    pub const USES: FeatureLevel = FeatureLevel(3);
 
     /// The oldest release that can run at this level, if this program knows the level.
     pub fn first_release(self) -> Option<Release> {

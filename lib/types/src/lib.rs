@@ -44,6 +44,7 @@ pub mod slot_blocks;
 pub mod snapshot;
 pub mod staging;
 pub mod status;
+pub mod uses;
 pub mod withdrawn;
 
 pub use attr::{Attr, FileKind, Timestamp};

@@ -210,6 +210,20 @@ pub const KEY_ROOT_BYTES_MAX: usize = 1024;
 pub const NOTE_BYTES_MAX: usize = 4096;
 /// Most notes in one command.
 pub const NOTES_PER_COMMAND_MAX: usize = 256;
+/// The name of a job. Those of launchers are much shorter.
+pub const JOB_NAME_BYTES_MAX: usize = 128;
+/// The jobs that a directory remembers, at about 100 bytes each.
+pub const JOBS_PER_DIRECTORY_MAX: u32 = 1024;
+/// The directories that a job remembers: enough for several datasets with a folder for each class.
+pub const JOB_INPUTS_MAX: u32 = 4096;
+/// The same with those that it has written, so that its reads leave room for its checkpoints.
+pub const JOB_DIRECTORIES_MAX: u32 = 16_384;
+/// A use is kept this long, which covers a yearly audit.
+pub const USE_DAYS: i64 = 400;
+/// The days for which a directory keeps its bytes read: five weeks.
+pub const HEAT_DAYS: i64 = 35;
+/// Most records of uses in one answer. Each has less than 1 KiB.
+pub const USES_PER_PAGE_MAX: usize = 1024;
 /// Most records that one page of a scan passes: some tens of milliseconds of work.
 pub const SCAN_RECORDS_PER_PAGE_MAX: usize = 32 << 10;
 /// Most bytes of rows in one page of a scan.

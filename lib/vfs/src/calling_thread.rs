@@ -60,6 +60,8 @@ pub trait ThreadInspector: Send + Sync {
     fn is_runnable(&self, thread: ThreadId) -> Option<bool>;
     /// The processor time that the thread has used.
     fn run_time_ns(&self, thread: ThreadId) -> Option<u64>;
+    /// Its number in this process's `/proc`.
+    fn id_in_proc(&self, thread: ThreadId) -> Option<u32>;
 }
 
 /// Answers questions about calling threads, with or without an inspector.
@@ -82,6 +84,10 @@ impl CallingThreads {
 
     pub(crate) fn signal(&self, thread: Option<ThreadId>) -> PendingSignal {
         thread.and_then(|thread| self.0.as_ref()?.signal(thread)).unwrap_or(PendingSignal::Unknown)
+    }
+
+    pub(crate) fn id_in_proc(&self, thread: Option<ThreadId>) -> Option<u32> {
+        self.0.as_ref()?.id_in_proc(thread?)
     }
 
     pub(crate) fn is_runnable(&self, thread: Option<ThreadId>) -> bool {

@@ -37,6 +37,7 @@ impl Leader {
             // No cross-shard change affects these answers.
             Query::ReadContent(_) | Query::ReadLink(_) | Query::GetXattr(_) | Query::ListXattr(_) => false,
             Query::ReadProjectId(_) | Query::ReadLogged(_) | Query::ReadCopies(_) => false,
+            Query::ReadUses(_) | Query::ReadSharedBytes(_) => false,
         };
         let read = |view: &AnyView<'_>, slots: &Slots| {
             run_query(view, slots, inode, query, |directory| read::refuse_delegated(view, directory, caller))
@@ -114,6 +115,8 @@ pub(super) fn run_query(
         Query::ReadParent(query) => query.respond(read::parent(view, slots, inode)?),
         Query::ReadProjectId(query) => query.respond(read::project(view, inode)?),
         Query::ReadLogged(query) => query.respond(logged_bytes(view, inode, query.part)?),
+        Query::ReadUses(query) => query.respond(read::uses(view, inode, query)?),
+        Query::ReadSharedBytes(query) => query.respond(read::shared_bytes(view, inode)?),
         // Only in a snapshot: live copies need leases (`copies.rs`).
         Query::ReadCopies(query) => {
             let copies = read::copies(view, slots, None, inode, &query.wanted, |_| true)?;

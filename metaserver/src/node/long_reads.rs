@@ -32,7 +32,9 @@ impl LongReads {
     /// Returns when the query may run. The caller runs it without a further wait.
     pub async fn wait(&self, query: &Query) -> Result<(), FsError> {
         match query {
-            Query::ReadDir(_) | Query::ReadCopies(_) => Box::pin(self.wait_in_queue()).await,
+            Query::ReadDir(_) | Query::ReadCopies(_) | Query::ReadUses(_) | Query::ReadSharedBytes(_) => {
+                Box::pin(self.wait_in_queue()).await
+            }
             Query::ReadNames(read) if read.names.len() > SHORT_NAMES_MAX => Box::pin(self.wait_in_queue()).await,
             _ => Ok(()),
         }

@@ -113,6 +113,7 @@ fn demand_of<'a>(leader: &Leader, caller: &Caller, command: &'a Command) -> Dema
         Command::CloneFiles(_) | Command::CreateNear(_) | Command::Annotate { .. } => {
             Demand { urgency: Urgency::Bulk, ..demand }
         }
+        Command::RecordUses { .. } | Command::IndexUses { .. } => Demand { urgency: Urgency::Bulk, ..demand },
         Command::CreateSnapshot { directory, .. }
         | Command::CreateUserSnapshot { directory, .. }
         | Command::DeleteSnapshot { directory, .. } => Demand { inode: Some(*directory), ..demand },

@@ -55,6 +55,8 @@ pub(super) fn size_of_command(command: &Command) -> u32 {
         Command::Publish(publish) => each(publish.files.len(), CHANGE_SIZE),
         Command::Repack(repack) => each(repack.moves.len(), CHANGE_SIZE / 2),
         Command::Annotate { inodes, .. } => each(inodes.len(), 2),
+        Command::RecordUses { uses, .. } => each(uses.len(), CHANGE_SIZE / 2),
+        Command::IndexUses { uses, .. } => each(uses.len(), CHANGE_SIZE / 2),
         Command::Purge { .. } => each(pando_types::limits::ENTRIES_PER_PURGE_MAX, CHANGE_SIZE / 2),
         Command::Commit(commit) | Command::CommitLogged(commit, _) => each(commit.files.len(), CHANGE_SIZE / 2),
         Command::Deliver(delivery) => each(delivery.changes.len(), CHANGE_SIZE),
@@ -86,6 +88,7 @@ pub(super) fn operations_of(command: &Command) -> u32 {
         Command::Publish(publish) => publish.files.len(),
         // They follow from operations that were counted.
         Command::ReleaseOrphans { .. } | Command::ReserveInodes { .. } | Command::Annotate { .. } => 0,
+        Command::RecordUses { .. } | Command::IndexUses { .. } => 0,
         _ => 1,
     };
     operations as u32

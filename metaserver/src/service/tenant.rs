@@ -109,6 +109,13 @@ impl Confined<'_> {
                 *wanted = WantedCopy { inode: unused_id(wanted.inode, 0), part: CopyPart::Content };
             }
         }
+        if let Query::ReadUses(query) = &mut read.query {
+            if query.others.len() > pando_types::limits::NOTES_PER_COMMAND_MAX {
+                return Err(FsError::user(Errno::EINVAL));
+            }
+            let others = std::mem::take(&mut query.others);
+            query.others = tenant.retain(node, others, |inode| InodeVersion { inode: *inode, snapshot }).await?;
+        }
         let (inode, leads_upward) = (read.inode, leads_upward(&read.query));
         let response = file::read_inode(node, &self.caller, self.epoch, read).await?;
         if !leads_upward {
@@ -333,6 +340,8 @@ fn leads_upward(query: &Query) -> bool {
         | Query::ReadLink(_)
         | Query::ReadLogged(_)
         | Query::ReadCopies(_)
+        | Query::ReadUses(_)
+        | Query::ReadSharedBytes(_)
         | Query::ReadProjectId(_)
         | Query::GetXattr(_)
         | Query::ListXattr(_) => false,

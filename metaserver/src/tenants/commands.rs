@@ -106,7 +106,11 @@ fn each_inode(command: &mut Command, visit: &mut impl FnMut(&mut InodeId, Option
             return Err(FsError::user(Errno::EPERM));
         }
         Publish(new) => visit(&mut new.parent, None),
-        Annotate { inodes, .. } => inodes.iter_mut().for_each(|inode| visit(inode, None)),
+        Annotate { inodes, .. } | RecordUses { directories: inodes, .. } => {
+            inodes.iter_mut().for_each(|inode| visit(inode, None));
+        }
+        // The entries are only numbers, which their reader looks up with its own rights.
+        IndexUses { job, .. } => visit(&mut job.root, None),
         Link { inode, parent, .. } | LinkOrphan { inode, parent, .. } => {
             visit(inode, None);
             visit(parent, None);

@@ -21,6 +21,7 @@ use pando_types::file_lock::{Flavour, LAST_BYTE, Lock, LockChange, Owner};
 use pando_types::holdings::{Declaration, Holdings};
 use pando_types::request::*;
 use pando_types::shard_map::ShardMap;
+use pando_types::uses::{DirectoryUse, NamedJob, TimeSpan};
 use pando_types::{
     Command, Envelope, Errno, ErrorKind, FileName, FsError, Generation, InodeId, OpId, ProjectId, Reply, Schedule,
     SessionId, ShardId, Timestamp, XattrName,
@@ -168,7 +169,9 @@ fn copies_of(Targets { directory, file }: Targets) -> ReadCopies {
 fn reads(Targets { directory, file }: Targets, snapshot: Option<Generation>) -> Vec<Request> {
     let segment = pando_types::SegmentId::new(SessionId(1), file.slot(), 1).logged();
     let part = pando_types::Extent { offset: 0, length: 1, segment, segment_offset: 0 };
-    let queries: [(InodeId, Query); 12] = [
+    let queries: [(InodeId, Query); 14] = [
+        (directory, ReadUses { others: vec![directory], list: 0, from: 0 }.into()),
+        (file, ReadSharedBytes.into()),
         (file, copies_of(Targets { directory, file }).into()),
         (file, ReadLogged { part }.into()),
         (file, ReadProjectId.into()),
@@ -239,6 +242,22 @@ fn assert_like_absent(client: &RawClient, requests: Vec<Request>, absent: Vec<Re
         assert!(is_refusal(&outcome.0), "{request:?}: {outcome:?}");
         assert_eq!(outcome.0, client.outcome(absent).0, "{request:?}");
     }
+}
+
+/// A report of uses skips what is absent, so only the records show that it was confined.
+fn check_uses(red: &RawClient, blue: &RawClient, own: InodeId, other: InodeId) {
+    let job = NamedJob { root: other, uid: 0, name: "job".into() };
+    let read = |first, others, list| ReadUses { others, list, from: 0 }.of(first);
+    let used = DirectoryUse { read: Some(TimeSpan::at(pando_types::Timestamp(i64::MAX))), ..Default::default() };
+    let record = || Command::RecordUses { job: None, directories: vec![other], uses: vec![used] };
+    let before = blue.ask(read(other, Vec::new(), 0)).unwrap();
+    red.ask(red.change(record())).unwrap();
+    red.ask(red.change(Command::IndexUses { job: Box::new(job.clone()), uses: Vec::new() })).unwrap();
+    assert_eq!(blue.ask(read(other, Vec::new(), 0)).unwrap(), before);
+    assert_eq!(blue.ask(read(other, Vec::new(), job.number())).unwrap(), []);
+    blue.ask(blue.change(record())).unwrap();
+    assert!(!blue.ask(read(other, Vec::new(), 0)).unwrap().is_empty());
+    assert!(red.ask(read(own, vec![other], 0)).unwrap().iter().all(|(key, _)| key.directory == own));
 }
 
 fn check_inodes(red: &RawClient, own: Targets, other: Targets, generation: Generation) {
@@ -373,10 +392,11 @@ fn requests_for_another_tenants_inodes_snapshots_and_sessions_are_answered_like_
     let red = RawClient::new(&cluster, "red");
     let elsewhere = *of_nobody.iter().find(|targets| red.shard(targets.file) != red.shard(own.file)).unwrap();
     for snapshot in [None, Some(generation)] {
-        assert!(reads(own, snapshot).into_iter().take(8).all(|read| red.outcome(read).0.is_ok()));
+        assert!(reads(own, snapshot).into_iter().take(10).all(|read| red.outcome(read).0.is_ok()));
     }
     check_inodes(&red, own, of_blue, generation);
     check_inodes(&red, own, elsewhere, generation);
+    check_uses(&red, &RawClient::new(&cluster, "blue"), own.directory, of_blue.directory);
     check_delivery(&red, own, of_blue);
     check_leases(&red, own, of_blue);
     assert_eq!(red.ask(ReadParent.of(own.directory)).unwrap().id(), own.directory);

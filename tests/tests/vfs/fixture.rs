@@ -213,6 +213,10 @@ impl ThreadInspector for FakeKernel {
         ThreadId(u32::MAX)
     }
 
+    fn id_in_proc(&self, _: ThreadId) -> Option<u32> {
+        None
+    }
+
     fn supplementary_groups(&self, _: ThreadId) -> Option<Vec<u32>> {
         None
     }

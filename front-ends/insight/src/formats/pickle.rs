@@ -11,14 +11,16 @@ use super::{FileDescription, invalid, tensors, unsupported};
 
 /// The opcodes of a pickle, which bound its memory. A tensor takes about 30.
 const OPCODES_MAX: usize = 4 << 20;
-/// Longer texts are neither keys nor names of classes.
-const TEXT_BYTES_MAX: usize = 256;
+/// Longer texts are neither keys, names of classes nor paths.
+const TEXT_BYTES_MAX: usize = 512;
 /// An object has few fields, so only its first children are searched for a key.
 const FIELDS_MAX: usize = 16;
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum PickleItem<'a> {
     Number(u64),
+    /// The bits of a number with a fraction.
+    Real(u64),
     Text(&'a [u8]),
     /// A class or function, without its module.
     Global(&'a [u8]),
@@ -174,7 +176,7 @@ impl<'a> PickleReader<'a> {
                 }
                 length => self.take(length).map(|_| Other)?,
             },
-            b'G' => self.take(8).map(|_| Other)?,
+            b'G' => PickleItem::Real(self.number(8)?.swap_bytes()),
             b'U' | b'C' | 0x8c => self.text(1)?,
             b'X' | b'T' | b'B' | 0x8b => self.text(4)?,
             0x8d | 0x8e | 0x96 => self.text(8)?,

@@ -3,11 +3,12 @@
 //!
 //! Invariants: the work is linear in the pickle. Elements that several tensors share count once.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 
+use super::facts::FileFacts;
 use super::pickle::{PickleGraph, PickleItem, PickleNode};
-use super::{FileDescription, invalid};
+use super::{FileDescription, invalid, training};
 
 /// Longer tuples are no shapes.
 const DIMENSIONS_MAX: usize = 16;
@@ -30,9 +31,19 @@ const TYPES: [(&str, &str, &str, u64); 14] = [
     ("", "float8_e5m2", "F8_E5M2", 1),
 ];
 
-/// Parts of keys under which trainers keep what is not the model.
-const STATE_WORDS: [&[u8]; 7] =
-    [b"rng", b"lr_scheduler", b"lr_schedulers", b"scheduler", b"dataloader", b"exp_avg", b"exp_avg_sq"];
+/// Parts of keys under which trainers keep what is not the model. `_spec` has a tensor's devices.
+const STATE_WORDS: [&[u8]; 10] = [
+    b"_spec",
+    b"callbacks",
+    b"loops",
+    b"rng",
+    b"lr_scheduler",
+    b"lr_schedulers",
+    b"scheduler",
+    b"dataloader",
+    b"exp_avg",
+    b"exp_avg_sq",
+];
 
 /// A view of a storage.
 struct FoundTensor<'a> {
@@ -82,15 +93,24 @@ pub(super) fn count(graph: &PickleGraph<'_>) -> io::Result<(FileDescription, u64
     let mut tensors = 0;
     let mut model_parameters = 0;
     let mut stored_bytes = 0_u64;
+    let mut model_types = BTreeMap::<&str, u64>::new();
     for ((_, kind), storage) in &storages {
         let elements = storage.elements().ok_or_else(|| invalid("a tensor has an impossible shape"))?;
         description.add_tensor(kind, [elements])?;
         tensors += storage.views.len() as u64;
-        model_parameters += if storage.is_model { elements } else { 0 };
+        if storage.is_model {
+            model_parameters += elements;
+            *model_types.entry(kind).or_default() += elements;
+        }
         stored_bytes = stored_bytes.saturating_add(storage.bytes);
     }
     let model_parameters = Some(model_parameters);
-    Ok((FileDescription { tensors: Some(tensors), model_parameters, ..description }, stored_bytes))
+    let mut facts = training::facts(graph);
+    if model_parameters != description.parameters {
+        facts.precision = model_types.into_iter().max_by_key(|(_, elements)| *elements).map(|(kind, _)| kind.into());
+    }
+    let facts = (facts != FileFacts::default()).then_some(facts);
+    Ok((FileDescription { tensors: Some(tensors), model_parameters, facts, ..description }, stored_bytes))
 }
 
 /// For each node, whether it can be reached without passing through the state of training.

@@ -78,7 +78,7 @@ impl QueryRunner {
     }
 
     fn narrowed(mut self, request: &[u8]) -> Result<(QueryRunner, WorkerJob)> {
-        let RelayedQuery { path, query, rows_max, limits } = serde_json::from_slice(request)
+        let RelayedQuery { path, query, rows_max, limits, hides_text } = serde_json::from_slice(request)
             .map_err(|_| failed("the mount does not understand the query; use the same version of pando"))?;
         if !path.components().all(|name| matches!(name, Component::Normal(_) | Component::CurDir)) {
             return Err(failed("the directory is not below the mount; give one without `..`"));
@@ -92,6 +92,7 @@ impl QueryRunner {
         }
         self.limits = limits;
         self.scope.top.path = path;
+        self.scope.hides_text = hides_text;
         let job = WorkerJob::Run { scope: self.scope.clone(), query, rows_max };
         Ok((self, job))
     }

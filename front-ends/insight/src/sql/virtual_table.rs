@@ -40,7 +40,7 @@ enum ConditionKind {
     AtLeast,
     AtMost,
     /// The argument of the table.
-    Snapshot,
+    Argument,
 }
 
 /// One use of a table in a statement.
@@ -87,19 +87,19 @@ unsafe impl VTab for VirtualTable {
         let (table, context) = source.expect("`register` gives a source").0.clone();
         let mut columns: Vec<String> =
             table.columns.iter().map(|(name, kind, _)| format!("\"{name}\" {kind}")).collect();
-        columns.extend(table.takes_snapshot.then(|| "snapshot HIDDEN".to_owned()));
+        columns.extend(table.argument.map(|name| format!("{name} HIDDEN")));
         let declaration = CString::new(format!("CREATE TABLE x({})", columns.join(",")))?;
         Ok((declaration.into(), VirtualTable { base: Default::default(), table, context, plans: Mutex::default() }))
     }
 
     fn best_index(&self, info: &mut IndexInfo) -> rusqlite::Result<bool> {
-        let (mut chosen, mut awaits_snapshot) = (Vec::new(), false);
+        let (mut chosen, mut awaits_argument) = (Vec::new(), false);
         for (at, constraint) in info.constraints().enumerate() {
             let Ok(column) = usize::try_from(constraint.column()) else { continue };
             let is_argument = column >= self.table.columns.len();
             use IndexConstraintOp::*;
             let comparison = match constraint.operator() {
-                SQLITE_INDEX_CONSTRAINT_EQ if is_argument => ConditionKind::Snapshot,
+                SQLITE_INDEX_CONSTRAINT_EQ if is_argument => ConditionKind::Argument,
                 // Each value of an IN would be a read of its own.
                 _ if is_argument || info.is_in_constraint(at)? || info.collation(at)? != "BINARY" => continue,
                 SQLITE_INDEX_CONSTRAINT_EQ => ConditionKind::Equal,
@@ -107,14 +107,15 @@ unsafe impl VTab for VirtualTable {
                 SQLITE_INDEX_CONSTRAINT_LE | SQLITE_INDEX_CONSTRAINT_LT => ConditionKind::AtMost,
                 _ => continue,
             };
-            awaits_snapshot |= is_argument && !constraint.is_usable();
+            awaits_argument |= is_argument && !constraint.is_usable();
             chosen.extend(constraint.is_usable().then_some((at, (column, comparison))));
         }
         let count = |wanted| chosen.iter().filter(|(_, (_, comparison))| *comparison == wanted).count();
-        if self.table.takes_snapshot && count(ConditionKind::Snapshot) == 0 {
+        if let Some(argument) = self.table.argument.filter(|_| count(ConditionKind::Argument) == 0) {
             let name = self.table.name;
-            let missing = rusqlite::Error::ModuleError(format!("{name} needs a snapshot, as in {name}('NAME')"));
-            return if awaits_snapshot { Ok(false) } else { Err(missing) };
+            let example = if argument == "path" { "PATH" } else { "NAME" };
+            let missing = rusqlite::Error::ModuleError(format!("{name} needs a {argument}, as in {name}('{example}')"));
+            return if awaits_argument { Ok(false) } else { Err(missing) };
         }
         // No plan costs less than half of another, so SQLite never splits an OR into two reads.
         let equalities = count(ConditionKind::Equal).min(3) as u32;
@@ -123,7 +124,7 @@ unsafe impl VTab for VirtualTable {
         for (number, (at, (_, comparison))) in (1..).zip(&chosen) {
             let mut usage = info.constraint_usage(*at);
             usage.set_argv_index(number);
-            usage.set_omit(*comparison == ConditionKind::Snapshot);
+            usage.set_omit(*comparison == ConditionKind::Argument);
         }
         let used = self.table.columns.iter().enumerate().filter(|(at, _)| info.col_used() >> at & 1 == 1);
         let (used, varies) = (used.map(|(_, column)| column.0).collect(), vec![false; chosen.len()]);
@@ -135,8 +136,7 @@ unsafe impl VTab for VirtualTable {
     }
 
     fn open(&self) -> rusqlite::Result<TableCursor<'_>> {
-        let (rows, snapshot) = (CursorRows::Ended, Value::Null);
-        Ok(TableCursor { base: Default::default(), table: self, rows, snapshot })
+        Ok(TableCursor { base: Default::default(), table: self, rows: CursorRows::Ended, argument: Value::Null })
     }
 }
 
@@ -153,15 +153,15 @@ impl VirtualTable {
             }
         }
         let Some(last) = plan.last.replace(values.clone()) else { return self.stream(plan, &values) };
-        let mut is_same_snapshot = true;
+        let mut is_same_argument = true;
         for at in (0..values.len()).filter(|at| last[*at] != values[*at]) {
-            if plan.conditions[at].1 == ConditionKind::Snapshot {
-                (plan.index, is_same_snapshot) = (None, false);
+            if plan.conditions[at].1 == ConditionKind::Argument {
+                (plan.index, is_same_argument) = (None, false);
             } else if !plan.varies[at] {
                 (plan.index, plan.varies[at]) = (None, true);
             }
         }
-        if !is_same_snapshot {
+        if !is_same_argument {
             return self.stream(plan, &values);
         }
         let is_key = |at: &usize| plan.varies[*at] && plan.conditions[*at].1 == ConditionKind::Equal;
@@ -201,8 +201,8 @@ impl VirtualTable {
         {
             let (name, kind, _) = self.table.columns.get(*column).copied().unwrap_or_default();
             let (low, high) = match (comparison, kind, value) {
-                (ConditionKind::Snapshot, _, value) => {
-                    request.snapshot = snapshot_name(value);
+                (ConditionKind::Argument, _, value) => {
+                    request.argument = argument_text(value);
                     continue;
                 }
                 (ConditionKind::Equal, TEXT, Value::Text(text)) => {
@@ -221,7 +221,7 @@ impl VirtualTable {
     }
 }
 
-fn snapshot_name(value: &Value) -> String {
+fn argument_text(value: &Value) -> String {
     match value {
         Value::Text(name) => name.clone(),
         Value::Integer(number) => number.to_string(),
@@ -289,16 +289,16 @@ struct TableCursor<'a> {
     base: ffi::sqlite3_vtab_cursor,
     table: &'a VirtualTable,
     rows: CursorRows,
-    snapshot: Value,
+    argument: Value,
 }
 
 // SAFETY: the struct is `repr(C)` and begins with `sqlite3_vtab_cursor`.
 unsafe impl VTabCursor for TableCursor<'_> {
     fn filter(&mut self, plan: c_int, _: Option<&CStr>, values: &Filters<'_>) -> rusqlite::Result<()> {
         let values = (0..values.len()).map(|at| values.get(at)).collect::<rusqlite::Result<Vec<Value>>>()?;
-        let is_snapshot = |condition: &(usize, ConditionKind)| condition.1 == ConditionKind::Snapshot;
-        let argument = self.table.plans.lock()[plan as usize].conditions.iter().position(is_snapshot);
-        self.snapshot = argument.map_or(Value::Null, |at| values[at].clone());
+        let is_argument = |condition: &(usize, ConditionKind)| condition.1 == ConditionKind::Argument;
+        let argument = self.table.plans.lock()[plan as usize].conditions.iter().position(is_argument);
+        self.argument = argument.map_or(Value::Null, |at| values[at].clone());
         self.rows = self.table.start(plan as usize, values).map_err(|error| self.table.context.fail(error))?;
         Ok(())
     }
@@ -318,7 +318,7 @@ unsafe impl VTabCursor for TableCursor<'_> {
                 let (_, page, row) = index.rows[*at];
                 index.pages[page as usize].cell(row as usize, column.0)
             }
-            _ => self.snapshot.clone(),
+            _ => self.argument.clone(),
         })
     }
 

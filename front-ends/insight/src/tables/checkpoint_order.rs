@@ -1,6 +1,6 @@
 //! Decides how many checkpoints of a run are newer than each one. People delete by this number.
 //!
-//! Not here: which directories are checkpoints (`directories.rs`). Invariants: published ones have
+//! Not here: which directories are checkpoints (`catalog/`). Invariants: published ones have
 //! the order of `pando checkpoint prune`. Any other is only as old as both step and time say.
 
 use std::collections::HashMap;

@@ -80,7 +80,7 @@ pub(super) async fn read(tables: &Tables, request: &TableRequest, is_snapshot: b
     let (by_directory, by_extension) = (request.uses(&["directory"]), request.uses(&["extension"]));
     let mut usage = UsageSums { by_directory, by_extension, sums: HashMap::new() };
     if is_snapshot {
-        let (top, pages) = snapshots::walk(tables, &request.snapshot).await?;
+        let (top, pages) = snapshots::walk(tables, &request.argument).await?;
         top.iter().for_each(|(path, attr)| usage.add_inode(path, attr, b""));
         usage.add_pages(pages).await?;
     } else {

@@ -87,15 +87,17 @@ impl Requester {
     pub async fn open_object(&self, bucket: &str, key: &str) -> ApiResult<(ObjectInode, ObjectBytes)> {
         for _ in 0..ATTEMPTS_MAX {
             let (path, mut object) = self.readable_with_path(bucket, key, true).await?;
-            self.caller.note_read(path.deepest().attr.inode);
+            let directory = path.deepest().attr.inode;
             let size = object.size();
             let is_inline = object.content.as_ref().is_none_or(|content| content.extents.is_empty() && !content.more);
             if is_inline && size <= INLINE_BYTES_MAX as u64 {
                 let mut bytes = object.content.take().map_or_else(|| object.record.bytes.clone(), |file| file.inline);
                 bytes.resize(size as usize, 0);
+                self.caller.note_read(directory, size);
                 return Ok((object, ObjectBytes::Inline(bytes.into())));
             }
-            let file = unless(&[Errno::ENOENT, Errno::ESTALE], self.caller.open(object.attr.inode).await)?;
+            let file =
+                unless(&[Errno::ENOENT, Errno::ESTALE], self.caller.open(object.attr.inode, Some(directory)).await)?;
             if let Some(file) = file.filter(|file| file.version() == object.attr.version) {
                 return Ok((object, ObjectBytes::Stored(file)));
             }

@@ -159,6 +159,15 @@ impl<V: View> Check<'_, V> {
         Ok(())
     }
 
+    /// The sweep removes an entry only if its list has a head.
+    pub(super) fn use_record(&mut self, key: &[u8], value: &[u8]) -> Result<(), EngineError> {
+        let (place, _) = crate::keys::uses::parse(key, value)?;
+        let head = crate::keys::uses::key(pando_types::uses::UseKey { entry: 0, ..place });
+        let has_head = place.entry == 0 || self.view.get(&head)?.is_some();
+        self.expect(has_head, || format!("a list of the uses of directory {} has no head", place.directory));
+        Ok(())
+    }
+
     pub(super) fn dead_segment(&mut self, key: &[u8], value: &[u8]) -> Result<(), EngineError> {
         let id = segment::parse(key)?;
         segment::DeadSegment::decode(value)?;

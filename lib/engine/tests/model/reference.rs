@@ -273,6 +273,8 @@ impl Model {
             | Command::UnlinkIf { .. }
             | Command::SetAccessKey { .. }
             | Command::Annotate { .. }
+            | Command::RecordUses { .. }
+            | Command::IndexUses { .. }
             | Command::RecallAllowance { .. }
             | Command::GrantAllowance { .. }
             | Command::NearQuota(_)

@@ -130,7 +130,12 @@ impl Meta {
             }
             Query::GetXattr(_) => Err(FsError::user(Errno::ENODATA)),
             Query::ReadProjectId(query) => Ok(query.respond(self.project_id(directory).await?)),
-            Query::ReadContent(_) | Query::ReadLink(_) | Query::ReadLogged(_) | Query::ReadCopies(_) => {
+            Query::ReadUses(query) => Ok(query.respond(Vec::new())),
+            Query::ReadContent(_)
+            | Query::ReadLink(_)
+            | Query::ReadLogged(_)
+            | Query::ReadCopies(_)
+            | Query::ReadSharedBytes(_) => {
                 Err(FsError::bug(format!("the .snap directory {number} was read as a file")))
             }
         }

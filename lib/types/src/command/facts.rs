@@ -24,6 +24,7 @@ use crate::limits::{
 };
 use crate::name::FileName;
 use crate::note::Note;
+use crate::uses::NamedJob;
 
 /// The row of one command; see [`Command::facts`].
 #[derive(Debug, Clone, Copy)]
@@ -144,6 +145,7 @@ impl Command {
             Deliver(delivery) => deliver(delivery),
             Adopt { directory } => names_in(*directory).leasing(*directory).since(2),
             Annotate { inodes, notes } => annotate(inodes, notes).since(2),
+            RecordUses { .. } | IndexUses { .. } => uses(self).since(3),
             ReleaseOrphans { inodes } => release_orphans(inodes),
             Stage { place, .. } => staging(place.as_deref().unwrap_or_default()).root_only(),
             ReportStaged { place, .. } => staging(place).since(2),
@@ -163,7 +165,7 @@ impl Command {
             SetSnapshots(snapshots) => change(AnyLeader, Nothing).plus_numbers(2 * snapshots.live.len()),
             EndGeneration => change(Leader, Nothing).since(3),
             OpenSession | ReopenSession { .. } | JoinSession { .. } => bookkeeping(Leader),
-            OpenTenantSession { .. } => bookkeeping(Leader).since(2),
+            OpenTenantSession { .. } | PrepareDigest | RewindTime(_) => bookkeeping(Leader).since(2),
             SkipSessions { .. } | Declare { .. } | Thaw { .. } => bookkeeping(Leader).since(3),
             SweepSessions { sessions, .. } => bookkeeping(Leader).plus_numbers(sessions.len()).since(3),
             LinkSlots { links, .. } => bookkeeping(Leader).plus_numbers(links.len()).since(3),
@@ -176,7 +178,6 @@ impl Command {
             SetShardMap(map) => bookkeeping(Leader).plus_bytes(size::shard_map(map)),
             Split { slots, mark, .. } => bookkeeping(Leader).plus_numbers(2 * slots.len()).plus_bytes(mark.len()),
             SetDivergence(it) => bookkeeping(Leader).plus_bytes(it.as_deref().map_or(0, size::comparison)).since(2),
-            PrepareDigest | RewindTime(_) => bookkeeping(Leader).since(2),
             Purge { directory } => CommandFacts { sender: Leader, ..names_in(*directory).since(2) },
             Repack(repack) => change(Leader, Nothing).plus_numbers(8 * repack.moves.len()).since(2),
             SetAccessKey { .. } => bookkeeping(Leader).plus_bytes(size::ACCESS_KEY_BYTES).since(2),
@@ -212,6 +213,7 @@ impl Command {
             | DropHistory { .. } | SetShardMap(_) | Split { .. } | SetDivergence(_) | Revoke { .. } | PrepareDigest
             | RewindTime(_) | SetProjects(_) | MarkProject { .. } | Retag { .. } | RecallAllowance { .. }
             | GrantAllowance { .. } | NearQuota(_) | Adopt { .. } | Purge { .. } | Repack(_) | SetAccessKey { .. }
+            | RecordUses { .. } | IndexUses { .. }
             | Annotate { .. } | SkipSessions { .. } | CommitLogged(..) | Unlog { .. } | Declare { .. }
             | EndGeneration | Freeze { .. } | Thaw { .. } | SweepSessions { .. } | LinkSlots { .. }
             | Unfragment { .. } | CreateSnapshotAtHome { .. } | DeleteSnapshotAtHome { .. } | AmendSnapshots(_) => {}
@@ -329,6 +331,27 @@ fn annotate<'a>(inodes: &'a [InodeId], notes: &[Note]) -> CommandFacts<'a> {
         .invalid_if(inodes.len() != notes.len(), Errno::EINVAL)
         .invalid_if(notes.len() > NOTES_PER_COMMAND_MAX, Errno::E2BIG)
         .invalid_if(notes.iter().any(|note| note.bytes() > NOTE_BYTES_MAX), Errno::E2BIG)
+}
+
+fn uses(command: &Command) -> CommandFacts<'_> {
+    match command {
+        Command::RecordUses { job, directories, uses } => {
+            let row = report_of_uses(job.as_deref(), uses.len().max(directories.len()));
+            CommandFacts { home: HomeInodes::Many(directories), ..row }
+                .invalid_if(directories.len() != uses.len(), Errno::EINVAL)
+        }
+        Command::IndexUses { job, uses } => report_of_uses(Some(job), uses.len()).at(job.root),
+        _ => unreachable!("the table passes only reports of uses"),
+    }
+}
+
+fn report_of_uses<'a>(job: Option<&NamedJob>, count: usize) -> CommandFacts<'a> {
+    let name_bytes = job.map_or(0, |job| job.name.len());
+    bookkeeping(SentBy::Client)
+        .growing()
+        .plus_numbers(4 + 8 * count)
+        .plus_bytes(name_bytes)
+        .invalid_if(count > NOTES_PER_COMMAND_MAX || name_bytes > crate::limits::JOB_NAME_BYTES_MAX, Errno::E2BIG)
 }
 
 fn near_quota(near: &NearQuota) -> CommandFacts<'_> {

@@ -250,6 +250,9 @@ formats! {
     HomeSnapshot "record of a snapshot at its home" {
         1, level 3, since (0, 3, 0), ALWAYS, b"\x01\x03\0\0\0\0\0\0\0daily";
     }
+    Use "record of a use" {
+        1, level 3, since (0, 3, 0), ALWAYS, b"\x01\x01\x01\x05\x01j\x01\x02\x04\0\x03\x09";
+    }
 
     // Values inside records.
     StoredReply "stored reply" {

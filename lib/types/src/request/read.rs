@@ -12,6 +12,7 @@ use crate::extent::Extent;
 use crate::fragments::Fragments;
 use crate::ids::InodeId;
 use crate::name::{FileName, XattrName};
+use crate::uses::{UseKey, UseRecord};
 
 /// A query together with the inode that it is about.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -94,6 +95,8 @@ queries! {
     ReadNames => Vec<NameRead>,
     ReadLogged => LoggedBytes,
     ReadCopies => Copies,
+    ReadUses => Vec<(UseKey, UseRecord)>,
+    ReadSharedBytes => SharedBytes,
 }
 
 /// Looks a name up in a directory.
@@ -132,6 +135,26 @@ pub enum LoggedBytes {
     /// The file has other extents by now.
     Moved,
 }
+
+/// Reads one list of uses of this directory, and then of others. An answer with
+/// [`crate::limits::USES_PER_PAGE_MAX`] records may not have all.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadUses {
+    /// In the same slot; at most [`crate::limits::NOTES_PER_COMMAND_MAX`].
+    pub others: Vec<InodeId>,
+    /// As in [`UseKey`].
+    pub list: u64,
+    /// The first entry that is wanted of the first directory.
+    pub from: u64,
+}
+
+/// Reads how many bytes of a file its clones would keep.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadSharedBytes;
+
+/// The answer to [`ReadSharedBytes`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SharedBytes(pub u64);
 
 /// Reads a page of a directory in name order, without `.` and `..`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -143,6 +143,8 @@ responses! {
     OverdueChanges(crate::intent::OverdueChanges),
     MemberChanges(crate::cache_group::MemberChanges),
     MountOverview(crate::mount_summary::MountOverview),
+    Uses(Vec<(crate::uses::UseKey, crate::uses::UseRecord)>),
+    SharedBytes(super::SharedBytes),
 }
 
 impl Answer for () {

@@ -4,12 +4,13 @@
 
 use std::iter::successors;
 
-use pando_client::{HandleId, OpenMode, Opened, SeekTo};
+use pando_client::{Client, HandleId, OpenMode, Opened, SeekTo};
 use pando_types::command::{AttrChange, NewNode};
 use pando_types::{Attr, Errno, FileKind, FileName, FsError, InodeId};
 
 use super::squash::Need;
 use super::{CreateArgs, EntryReply, KernelRequest};
+use crate::executing_files::FMODE_EXEC;
 use crate::interrupts::RequestEffect;
 use crate::open_reply::{Caching, OpenReply};
 
@@ -40,6 +41,8 @@ impl KernelRequest {
     pub async fn open(&self, inode: InodeId, flags: i32) -> Result<OpenReply, FsError> {
         self.release_unanswered_handle().await;
         self.require(Need::open(inode, flags)).await?;
+        // During an `exec` the environment is still the old one, and old kernels lock it.
+        let job = if flags & (FMODE_EXEC | libc::O_NOATIME) == 0 { self.for_job(&self.client).await } else { None };
         let kill_privileges = self.loses_privileges();
         let mode = OpenMode { kill_privileges, staged: self.is_staged(inode), ..open_mode(flags) };
         if let Some(local_copies) = self.fs.local_copies.as_ref().filter(|_| mode.write) {
@@ -49,18 +52,16 @@ impl KernelRequest {
             self.fs.executing_files.may_truncate(inode).await?;
             self.clear_setgid_for_change(inode).await.map_err(|error| self.stale_if_removed(inode, error))?;
         }
-        let open = async {
-            match flags & libc::O_NOATIME {
-                0 => self.client.open(inode, mode).await,
-                _ => self.client.open_unnoted(inode, mode).await,
-            }
-        };
+        let open = self.client.open_unnoted(inode, mode);
         let opened = match self.with_truncation(inode, mode.truncate.then_some(0), open).await {
             // The file was removed and may have been created again. After ESTALE the kernel walks
             // the path again.
             Err(error) if error.errno == Errno::ENOENT => return Err(Errno::ESTALE.into()),
             opened => opened?,
         };
+        if flags & libc::O_NOATIME == 0 {
+            job.as_ref().unwrap_or(&self.client).note_open(&opened, mode, self.fs.inodes.parent(inode));
+        }
         self.fs.executing_files.opened(opened.handle.0, inode, flags);
         if !mode.truncate && self.fs.inodes.differs(&opened.attr) {
             // The reply to an open has no attributes. An old size would hide bytes that another
@@ -85,7 +86,9 @@ impl KernelRequest {
         self.check_create(&mut new, FileKind::File).await?;
         let create = self.create_command(&new, NewNode::File)?;
         for _ in 0..CREATE_TRIES {
-            match self.recording_client().create_open(create.clone(), mode).await {
+            let client = self.recording_client();
+            let job = self.for_job(&client).await;
+            match job.as_ref().unwrap_or(&client).create_open(create.clone(), mode).await {
                 Ok(opened) => {
                     self.note_changed([new.parent]);
                     let entry = self.entry_reply(new.parent, &create.name, opened.attr.clone(), since);
@@ -123,6 +126,11 @@ impl KernelRequest {
         let attr = self.client.getattr(attr.inode).await?;
         self.prepare_size(&attr, since).await;
         Ok((self.entry_reply(parent, name, attr, since), reply))
+    }
+
+    /// The client for the job of the calling thread, if that has one.
+    pub(super) async fn for_job(&self, client: &Client) -> Option<Client> {
+        client.for_job_of_thread(self.fs.threads.id_in_proc(self.thread)?, self.user.uid).await
     }
 
     /// Whether the inode is below a staged directory, according to the parents that the kernel
@@ -257,7 +265,7 @@ impl KernelRequest {
     /// which would put the page at the end of the file.
     async fn write_page(&self, args: WriteArgs, data: &[u8]) -> Result<u32, FsError> {
         let mode = OpenMode { read: true, write: true, ..OpenMode::default() };
-        let opened = self.client.open(args.inode, mode).await?;
+        let opened = self.client.open_unnoted(args.inode, mode).await?;
         let written = self.client.write(opened.handle, args.offset, data, false).await;
         self.client.release(opened.handle).await;
         self.note_changed([args.inode]);

@@ -165,7 +165,9 @@ impl KernelRequest {
             _ => return Err(Errno::EINVAL.into()),
         };
         let (since, name, new_name) = (self.client.moment(), FileName::new(from.1)?, FileName::new(to.1)?);
-        let renamed = self.client_until_abandoned().rename(from.0, &name, to.0, &new_name, mode).await;
+        let client = self.client_until_abandoned();
+        let job = if from.0 == to.0 { None } else { self.for_job(&client).await };
+        let renamed = job.as_ref().unwrap_or(&client).rename(from.0, &name, to.0, &new_name, mode).await;
         self.invalidate_directory_name(from.0, &name);
         self.invalidate_directory_name(to.0, &new_name);
         let renamed = renamed?;

@@ -137,7 +137,7 @@ impl KernelRequest {
             }
         }
         let mode = OpenMode { read: true, direct: true, ..OpenMode::default() };
-        let handle = self.client.open(inode, mode).await.ok()?.handle;
+        let handle = self.client.open_unnoted(inode, mode).await.ok()?.handle;
         let bytes = read(handle).await;
         self.client.release(handle).await;
         bytes.ok()?.ok()?.first().copied()
