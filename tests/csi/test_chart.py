@@ -52,6 +52,8 @@ def test_pods_use_only_verbs_flags_and_variables_that_the_program_has():
             text += harness.run("mount", "--help")
         variables = {one["name"] for one in found[name]["env"] if one["name"].startswith("PANDO_")}
         assert variables <= set(re.findall(r"PANDO_\w+", text))
+        # Copies go to other machines, and nodes in containers can share a kernel.
+        assert ("PANDO_MACHINE" in variables) == (name in ("server", "mounts"))
 
 
 def test_server_starts_with_the_rendered_settings_and_certificates(tmp_path):

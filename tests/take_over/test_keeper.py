@@ -12,6 +12,7 @@ from pathlib import Path
 import harness
 import pytest
 from harness.program import Program
+from recovery import disaster
 
 from .support import attempt, errno_of, replace
 
@@ -189,3 +190,15 @@ def test_kills_at_each_moment_of_a_take_over_lose_nothing(mount, other):
         assert os.pread(file.fileno(), 2, 0) == b"a"
     replace(mount)
     assert len(os.listdir(other / "d")) == 20
+
+
+def test_replacement_that_cannot_reach_the_store_is_refused():
+    with disaster.bucket() as store:
+        env = disaster.variables(store)
+        with disaster.cluster(url=disaster.URL, env=env) as cluster:
+            mount = cluster.mount_service()
+            wrong = env | FAST | {"AWS_ENDPOINT_URL": f"http://127.0.0.1:{harness.free_port()}"}
+            done = harness.attempt("mount", "--replace", cluster.address, mount.point, env=wrong)
+            assert "the object store does not answer" in done.stderr
+            assert "mount_replacements_total 0" in metrics(mount)
+            (mount.point / "f").write_bytes(bytes(1 << 20))

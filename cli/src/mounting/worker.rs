@@ -129,6 +129,8 @@ impl Succession {
         let cluster = client.cluster_id().await.map_err(|error| anyhow!(error.detail))?;
         ensure!(cluster == self.mount.cluster, "these servers are another cluster; name those of the mount");
         ensure!(client.root() == self.details.top, "the tenant must stay as at the start; to change it, mount again");
+        // A wrong endpoint looks like an outage, and must not replace the right one.
+        ensure!(client.has_reached_store(), "the object store does not answer; check its endpoint, or try again later");
         Ok(self.details.connection.check(client, options).await?)
     }
 

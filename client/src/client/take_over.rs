@@ -24,6 +24,11 @@ impl Client {
         self.with_namespace(self.namespace.recording(record))
     }
 
+    /// Whether the object store has answered this client, as far as that is checked at the start.
+    pub fn has_reached_store(&self) -> bool {
+        !self.shared.store.is_unchecked()
+    }
+
     /// Whether the predecessor's session, and with it its locks, still existed.
     pub fn continues_session(&self) -> bool {
         self.meta().continues_session()

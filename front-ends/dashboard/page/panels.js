@@ -77,7 +77,7 @@ export function problems(status, { mounts, quotas }) {
     down > 0 && status.problems.length === 0 && ["nodes", `${count(down, "node")} without an answer; tell an administrator`],
     withoutStore > 0 && ["store", `the object store fails or hangs for ${count(withoutStore, "mount")}; check the store, and the logs of the mounts below`],
     errors > 0 && ["EIO", `${count(errors, "call")} failed in the last minute; see the logs of the mounts below, and \`pando fsck --store\``],
-    full.length > 0 && ["quotas", `${count(full.length, "quota")} used up; delete files, or raise the limit with \`pando quota set\``],
+    full.length > 0 && ["quotas", `${count(full.length, "quota")} used up; delete files, or raise the limit with \`pando quota set\` (for a Kubernetes claim: its size)`],
   ].filter(Boolean);
 }
 

@@ -70,7 +70,9 @@ spec:
           {{- include "pando.nodeContainer" . | nindent 10 }}
           {{- include "pando.storeSecret" . | nindent 10 }}
           args: [csi, mounts]
-          env: {{- include "pando.variables" (mergeOverwrite $own $common .Values.store.env .Values.mounts.env) | nindent 12 }}
+          env:
+            - {name: PANDO_MACHINE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+            {{- include "pando.variables" (mergeOverwrite $own $common .Values.store.env .Values.mounts.env) | nindent 12 }}
           resources: {{ toJson .Values.mounts.resources }}
           volumeMounts:
             - {name: kubelet, mountPath: {{ quote $kubelet }}, mountPropagation: Bidirectional}

@@ -114,7 +114,10 @@ impl SupervisedKeeper {
             self.keeper.release_callers();
             return Some(KeeperNews::Ended(match self.keeper.take_result() {
                 Ok(code) if code == ExitCode::SUCCESS => Ok(()),
-                Ok(_) => Err(self.failure.take().unwrap_or_else(|| "the mount has failed; see the log above".into())),
+                Ok(_) => Err(self
+                    .failure
+                    .take()
+                    .unwrap_or_else(|| "the mount has ended, as after an eviction; its log says why".into())),
                 Err(error) => Err(errors::one_line(&error)),
             }));
         }

@@ -37,6 +37,12 @@ impl Store {
         }
     }
 
+    /// Whether [`Store::connect`] has deferred its check, and no request has made it since.
+    pub fn is_unchecked(&self) -> bool {
+        let objects = self.objects();
+        objects.expected_identity.is_some() && objects.identity_seen.get().is_none()
+    }
+
     /// Whether the store is a bucket rather than a directory.
     pub fn is_bucket(&self) -> bool {
         self.objects().bucket.is_some()
