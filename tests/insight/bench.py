@@ -125,6 +125,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="./dev bench insight", description=__doc__)
     parser.add_argument("--files", type=int, default=1_000_000)
     parser.add_argument("--seconds", type=float, default=3, help="of each run of creates")
+    parser.add_argument("--reports-only", action="store_true", help="and no creates beside a scan")
     options = parser.parse_args()
     with harness.cluster(nodes=1) as cluster:
         address, pid = cluster.address, cluster.servers[1].pid
@@ -142,6 +143,8 @@ def main() -> None:
         for name in REPORTS:
             seconds = statistics.median(run("report", name, address + SMALL) for _ in range(9))
             print(f"{name:12}{seconds * 1000:6.0f} ms for 1,000 files (at most 100)")
+        if options.reports_only:
+            return
         with cluster.mounted("--sync-names") as mount:
             measure_creates(mount, address, options.seconds)
         measure_statements(address, cluster.folder / "scratch")

@@ -163,7 +163,8 @@ fn reply_format(looks: Option<&ModelLooks>) -> Value {
     if let Some(looks) = looks {
         let tools: Vec<&str> = looks.tools().map(|tool| tool.name).collect();
         let fields = json!({ "tool": { "enum": tools }, "argument": { "type": "string" } });
-        let look = json!({ "type": "object", "properties": fields, "required": ["argument", "tool"], "additionalProperties": false });
+        let both = ["argument", "tool"];
+        let look = json!({ "type": "object", "properties": fields, "required": both, "additionalProperties": false });
         properties["look"] = json!({ "anyOf": [look, { "type": "null" }] });
     }
     let required = ["arguments", "report", "sql"];

@@ -22,8 +22,10 @@ UNION ALL SELECT * FROM (
   SELECT kind, path, summary || coalesce('. README: ' || substr(text, 1, 300), '')
   FROM cards ORDER BY length(path), path LIMIT 20)
 UNION ALL SELECT * FROM (
-  SELECT kind, path, size || ' bytes' FROM files WHERE directory = top_directory() ORDER BY size < 65536 DESC, name LIMIT 20)
-UNION ALL SELECT * FROM (SELECT 'snapshot', path, datetime(created_at, 'unixepoch') FROM snapshots ORDER BY 3 DESC LIMIT 5)";
+  SELECT kind, path, size || ' bytes' FROM files
+  WHERE directory = top_directory() ORDER BY size < 65536 DESC, name LIMIT 20)
+UNION ALL SELECT * FROM (
+  SELECT 'snapshot', path, datetime(created_at, 'unixepoch') FROM snapshots ORDER BY 3 DESC LIMIT 5)";
 /// Its rows come by direction, depth and job.
 pub const LINEAGE: &str = "SELECT * FROM lineage(:path)";
 

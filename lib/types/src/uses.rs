@@ -43,7 +43,7 @@ impl TimeSpan {
 
     /// The shortest span that covers both.
     pub fn joined(one: Option<TimeSpan>, other: Option<TimeSpan>) -> Option<TimeSpan> {
-        let (Some(one), Some(other)) = (one, other) else { return one.or(other) };
+        let Some((one, other)) = one.zip(other) else { return one.or(other) };
         Some(TimeSpan { first: one.first.min(other.first), last: one.last.max(other.last) })
     }
 }

@@ -146,11 +146,11 @@ pub const LAYERS: &[Layer] = &[
             "file_locks",
             "namespace",
             "file",
-            "group use_counters",
+            "group job_names use_counters",
             "cache",
             "access checkpoint",
             "protection",
-            "detached folder_lock folder_version interruptible job_names joined_calls memory permission range_set unnoted",
+            "detached folder_lock folder_version interruptible joined_calls memory permission range_set unnoted",
         ],
     },
     Layer {

@@ -93,7 +93,8 @@ unsafe impl VTab for VirtualTable {
     }
 
     fn best_index(&self, info: &mut IndexInfo) -> rusqlite::Result<bool> {
-        let (mut chosen, mut awaits_argument) = (Vec::new(), false);
+        let mut chosen = Vec::new();
+        let mut awaits_argument = false;
         for (at, constraint) in info.constraints().enumerate() {
             let Ok(column) = usize::try_from(constraint.column()) else { continue };
             let is_argument = column >= self.table.columns.len();
