@@ -74,6 +74,7 @@ def test_plan_keeps_what_a_later_run_may_have_begun_from(top):
     wait_for_jobs(top, "b", "running")
     read = "SELECT count(*) FROM directories WHERE read_at"
     harness.wait_until("the reads", lambda: rows(top, read) == [[3]])
+    harness.wait_until("the write", lambda: rows(top, "SELECT job FROM jobs WHERE written_at"))
     assert plan(top, *EVERYTHING)["step-1"]["reason"] == "the job b began from it"
     for where in (top, top / "run"):
         assert offered(where, *EVERYTHING) == {"step-4"}

@@ -3,6 +3,7 @@
 import json
 import math
 import struct
+from pathlib import Path
 
 import harness
 
@@ -107,6 +108,16 @@ def test_run_has_its_steps_losses_and_best_checkpoint(top):
     last = records(top / "tune", "SELECT * FROM models WHERE name = 'checkpoint-300'")[0]
     assert (last["parameters"], last["optimizer_parameters"]) == (1000, 2000)
     assert report(top, "models") == report(top, "datasets") == []
+
+
+def test_published_checkpoint_has_the_parameters_of_all_its_ranks(top):
+    for rank in range(2):
+        folder = Path(harness.run("checkpoint", "begin", top / "run/final").strip())
+        write(folder / f"rank-{rank}.safetensors", samples.safetensors([[10], [5]]))
+    for rank in range(2):
+        harness.run("checkpoint", "done", top / "run/final", "--rank", rank, "--ranks", 2)
+    read(top)
+    assert by_name(top, "runs", "layout, parameters") == {"run": ["pando", 30]}
 
 
 def test_files_of_lightning_are_checkpoints_of_a_run(top):

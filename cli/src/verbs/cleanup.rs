@@ -24,7 +24,7 @@ use crate::output::{self, Text, escape, human, rows, size};
 const CHECKPOINTS_MAX: u64 = 100_000;
 const PLAN_BYTES_MAX: usize = 64 << 20;
 /// Mounts report within this time that a job has just opened a checkpoint.
-const REPORT_TIME: Duration = Duration::from_secs(4);
+const REPORT_TIME: Duration = Duration::from_secs(5);
 
 /// Plan which checkpoints can be deleted and what that frees, or apply such a plan
 ///

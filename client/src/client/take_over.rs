@@ -61,6 +61,7 @@ impl Client {
     }
 
     /// Uploads the bytes that are written so far, so that [`Client::hand_over`] has little to do.
+    /// Also reports the uses that a successor would not know.
     pub fn store_buffers(&self) -> BoxFuture<'_, Result<(), FsError>> {
         Box::pin(async { tokio::join!(self.shared.files.store_buffers(), self.namespace.report_last_uses()).0 })
     }

@@ -85,11 +85,12 @@ impl Files {
             Ok(handle) => handle,
             Err(error) => return Some(Err(error)),
         };
+        // Before the write, so that the job has begun to write by the mtime of its file.
+        handle.count_write();
         self.try_admit(&handle, (offset, data.len() as u64), || {
             match self.try_step(&handle, part, MemoryGrant::none(&self.budget)) {
                 Ok(StepResult::Done(sealed)) => {
                     self.store_blocks(&handle.file, sealed);
-                    handle.count_write();
                     Some(Ok(data.len()))
                 }
                 Ok(_) => None,

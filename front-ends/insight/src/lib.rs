@@ -23,7 +23,7 @@ pub mod place;
 pub mod reading;
 pub mod reports;
 pub mod runner;
-mod samples;
+pub mod samples;
 pub mod schema;
 pub mod search;
 mod sql;

@@ -24,7 +24,8 @@ const MEMBERS_MAX: usize = 12;
 /// The header of a page of Parquet, with its statistics.
 const PAGE_HEADER_BYTES_MAX: u64 = 1 << 20;
 
-pub(crate) fn peek(mut file: impl Read + Seek + Send + 'static, size: u64, name: &[u8]) -> io::Result<String> {
+/// `name` tells JSON Lines from other JSON.
+pub fn peek(mut file: impl Read + Seek + Send + 'static, size: u64, name: &[u8]) -> io::Result<String> {
     let start = read_at(&mut file, 0, size.min(PEEK_BYTES_MAX as u64))?;
     file.rewind()?;
     let lines = match FileFormat::of_start(&start) {

@@ -148,6 +148,8 @@ fn random_damage_never_panics() {
                 _ => bytes[at] = random.u8(..),
             }
         }
+        let start = pando_insight::samples::peek(Cursor::new(bytes.clone()), bytes.len() as u64, b"a.jsonl");
+        assert!(start.unwrap_or_default().len() <= 4096);
         assert!(examine(&bytes).is_none_or(|found| found.to_note().len() <= 4096));
         described += describe_as_all(&bytes).iter().inspect(|found| assert!(found.to_note().len() <= 4096)).count();
     }

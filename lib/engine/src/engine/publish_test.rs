@@ -141,6 +141,7 @@ fn origin_and_note_of_an_imported_file_go_with_it() {
     let content = PublishedContent::Foreign(id, Box::new(object.clone()));
     let inode = publish(&mut world, vec![file("f", Expected::Nothing, content)]).remove(0).unwrap().inode;
     world.run(Command::Annotate { inodes: vec![inode], notes: vec![Note::Contents { version: 1, text: "{}".into() }] });
+    assert_eq!(read::shared_bytes(&world.view(), inode).unwrap().0, object.bytes, "its deletion frees nothing");
     assert_eq!(read::foreign_object(&world.view(), id).ok(), Some(object));
     world.fsck();
     world.unlink(ROOT, "f", Some(inode));
