@@ -361,7 +361,7 @@ impl Tables {
 
 /// The directory and the name of a path.
 fn split(path: &str) -> Option<(&str, &str)> {
-    path.rsplit_once('/').map(|(directory, name)| (if directory.is_empty() { "/" } else { directory }, name))
+    path.contains('/').then(|| (layouts::parent_of(path), layouts::name_of(path)))
 }
 
 pub(crate) fn hex(bytes: &[u8]) -> String {

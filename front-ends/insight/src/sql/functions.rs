@@ -25,7 +25,8 @@ const ROUNDING: [NamedFunction; 2] = [("floor", f64::floor), ("ceil", f64::ceil)
 
 pub(super) fn add(connection: &Connection) -> Result<()> {
     connection.create_scalar_function("ancestor", 3, PURE, |call| {
-        let (path, top): (Option<String>, Option<String>) = (call.get(0)?, call.get(1)?);
+        let path: Option<String> = call.get(0)?;
+        let top: Option<String> = call.get(1)?;
         let levels = call.get::<i64>(2)?.max(0) as usize;
         Ok(path.zip(top).and_then(|(path, top)| text::ancestor(&path, &top, levels).map(str::to_owned)))
     })?;

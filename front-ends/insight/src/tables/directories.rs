@@ -6,7 +6,7 @@ use rusqlite::types::Value;
 
 use super::totals::{DirectoryTotals, NameTotals};
 use super::usage::server_sums;
-use super::{RowPages, TableRequest, Tables, count, file_cells, one_page, seconds, string};
+use super::{RowPages, TableRequest, Tables, count, file_cells, one_page, optional, seconds, string};
 use crate::error::Result;
 use crate::files::{self, FileQuery};
 use crate::layouts;
@@ -33,10 +33,6 @@ fn used_at(directory: &TreeDirectory, totals: &DirectoryTotals) -> Option<Timest
     Some(directory.attr.ctime).max(directory.read_at).max(totals.written_at).max(totals.files_used_at)
 }
 
-fn time(time: Option<Timestamp>) -> Value {
-    time.map_or(Value::Null, seconds)
-}
-
 pub(super) async fn read(tables: &Tables, request: &TableRequest) -> Result<RowPages> {
     let needs_names = request.uses(&["written_at", "used_at"]);
     let has_totals = needs_names || request.uses(&["files", "bytes", "total_files", "total_size", "total_bytes"]);
@@ -50,14 +46,14 @@ pub(super) async fn read(tables: &Tables, request: &TableRequest) -> Result<RowP
             ("parent", _) => directory.parent.map_or(Value::Null, |parent| string(&tree.directories[parent].path)),
             ("name", _) => string(layouts::name_of(&directory.path)),
             ("depth", _) => count(directory.depth),
-            ("read_at", _) => time(directory.read_at),
+            ("read_at", _) => optional(directory.read_at, seconds),
             ("files", Some(totals)) => count(totals.own.inodes),
             ("bytes", Some(totals)) => count(totals.own.bytes),
             ("total_files", Some(totals)) => count(totals.tree.inodes),
             ("total_size", Some(totals)) => count(totals.tree.size),
             ("total_bytes", Some(totals)) => count(totals.tree.bytes),
-            ("written_at", Some(totals)) => time(totals.written_at),
-            ("used_at", Some(totals)) => time(used_at(directory, totals)),
+            ("written_at", Some(totals)) => optional(totals.written_at, seconds),
+            ("used_at", Some(totals)) => optional(used_at(directory, totals), seconds),
             (other, _) => file_cells::attribute(&directory.attr, other, &owners).unwrap_or(Value::Null),
         }
     }))
