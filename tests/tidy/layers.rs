@@ -263,6 +263,7 @@ pub const LAYERS: &[Layer] = &[
             "registry",
             "blocking faults health",
             "panics run_queue worker_kind",
+            "suspension",
         ],
     },
     Layer {

@@ -16,6 +16,7 @@ mod process;
 mod registry;
 mod run_queue;
 mod supervisor;
+mod suspension;
 mod worker;
 mod worker_kind;
 

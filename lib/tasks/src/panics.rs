@@ -12,9 +12,11 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use tokio::task::JoinHandle;
+
+use crate::suspension::Suspension;
 
 /// The exit code after a panic in background work. Rust has the same for a panic in `main`.
 const PANIC_EXIT_CODE: i32 = 101;
@@ -26,8 +28,13 @@ thread_local! {
     static CURRENT_TASK: Cell<Option<&'static str>> = const { Cell::new(None) };
 }
 
-/// Describes the first panic among the tasks of one supervisor.
-pub(crate) type FirstPanic = Arc<OnceLock<String>>;
+/// What all tasks of one supervisor share.
+#[derive(Default)]
+pub(crate) struct TaskOwner {
+    /// Describes the first panic among them.
+    pub first_panic: OnceLock<String>,
+    pub suspension: Suspension,
+}
 
 pub(crate) fn end_process_on_panic() {
     ENDS_PROCESS.store(true, Ordering::Relaxed);
@@ -67,7 +74,7 @@ pin_project_lite::pin_project! {
     /// Background work whose panic does not go unnoticed.
     pub(crate) struct PanicGuard<F> {
         pub name: &'static str,
-        pub first_panic: Option<FirstPanic>,
+        pub owner: Option<Arc<TaskOwner>>,
         #[pin]
         pub work: F,
     }
@@ -78,20 +85,23 @@ impl<F: Future> Future for PanicGuard<F> {
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
         let this = self.project();
+        if let Some(owner) = this.owner {
+            ready!(owner.suspension.poll_running(context));
+        }
         match catch_in_task(Some(this.name), || this.work.poll(context)) {
             Ok(polled) => polled,
-            Err(payload) => report(this.name, this.first_panic.as_ref(), payload),
+            Err(payload) => report(this.name, this.owner.as_deref(), payload),
         }
     }
 }
 
-fn report(name: &str, first_panic: Option<&FirstPanic>, payload: Box<dyn Any + Send>) -> ! {
+fn report(name: &str, owner: Option<&TaskOwner>, payload: Box<dyn Any + Send>) -> ! {
     let cause = describe(name, &*payload);
     // A panic that another thread has passed on does not call the hook again.
     if ENDS_PROCESS.load(Ordering::Relaxed) {
         exit(&cause);
     }
-    if first_panic.is_none_or(|first| first.set(cause.clone()).is_ok()) {
+    if owner.is_none_or(|owner| owner.first_panic.set(cause.clone()).is_ok()) {
         tracing::error!("{cause}");
     }
     resume_unwind(payload)
@@ -108,7 +118,7 @@ where
 
 /// Like [`spawn_critical`], for a caller that spawns the work itself.
 pub fn critical<F: Future>(name: &'static str, work: F) -> impl Future<Output = F::Output> {
-    PanicGuard { name, first_panic: None, work }
+    PanicGuard { name, owner: None, work }
 }
 
 /// Like [`spawn_critical`], for the body of a thread.

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use crate::faults::WorkerFaults;
 use crate::health::{WorkerHealth, WorkerProblem};
-use crate::panics::FirstPanic;
+use crate::panics::TaskOwner;
 use crate::worker_kind::WorkerKind;
 
 #[derive(Default)]
@@ -21,7 +21,7 @@ pub(crate) struct WorkerRegistry {
     next_id: AtomicU64,
     /// The problems that are in the log, and whose end is not.
     pub logged: Mutex<Vec<WorkerProblem>>,
-    pub first_panic: FirstPanic,
+    pub owner: Arc<TaskOwner>,
     pub faults: watch::Sender<WorkerFaults>,
 }
 

@@ -58,12 +58,12 @@ impl Supervisor {
 
     /// Like [`Supervisor::spawn`], for a caller that spawns or awaits the work itself.
     pub fn guard<F: Future>(&self, name: &'static str, work: F) -> impl Future<Output = F::Output> + use<F> {
-        PanicGuard { name, first_panic: Some(self.registry.first_panic.clone()), work }
+        PanicGuard { name, owner: Some(self.registry.owner.clone()), work }
     }
 
     /// Describes the first panic of a task. From then on, a library must fail every call.
     pub fn first_panic(&self) -> Option<&str> {
-        self.registry.first_panic.get().map(String::as_str)
+        self.registry.owner.first_panic.get().map(String::as_str)
     }
 
     /// The worst problem of each kind of worker: a stall before a failure, and then the oldest.
@@ -88,6 +88,11 @@ impl Supervisor {
                 tracing::warn!("the problem of the background worker {} has ended", old.kind);
             }
         }
+    }
+
+    /// Stops polling this supervisor's tasks, or resumes them. For tests.
+    pub fn set_suspended(&self, is_suspended: bool) {
+        self.registry.owner.suspension.set(is_suspended);
     }
 
     /// Replaces the faults of this supervisor's workers. For tests.

@@ -113,7 +113,7 @@ impl Worker {
             self.record(result.as_ref().err().map(E::to_string));
             result.ok()
         };
-        PanicGuard { name: self.kind.name(), first_panic: Some(self.registry.first_panic.clone()), work: round }
+        PanicGuard { name: self.kind.name(), owner: Some(self.registry.owner.clone()), work: round }
     }
 
     /// Runs one round of work that cannot fail.

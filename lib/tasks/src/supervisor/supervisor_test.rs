@@ -129,3 +129,15 @@ async fn group_forgets_finished_tasks() {
     }
     assert!(group.tasks.lock().len() < 10);
 }
+
+#[tokio::test(start_paused = true)]
+async fn suspended_task_goes_on_only_after_it_is_resumed() {
+    let supervisor = Supervisor::default();
+    let task = supervisor.spawn("upload", tokio::time::sleep(Duration::from_secs(2)));
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    supervisor.set_suspended(true);
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    assert!(!task.is_finished());
+    supervisor.set_suspended(false);
+    task.await.unwrap();
+}
