@@ -155,6 +155,18 @@ impl Client {
         Client::build(meta, store, config, buffers(config))
     }
 
+    /// Like [`Client::new`], for the simulation: with staging, and independent of the host's memory.
+    #[doc(hidden)]
+    pub fn simulated(meta: Meta, store: Store, config: &ClientConfig) -> BoxFuture<'_, Result<Client, FsError>> {
+        Box::pin(async move {
+            let mut buffers = Buffers { ignores_host: true, ..buffers(config) };
+            if let Some(staging) = &config.staging {
+                buffers.staging = Some(StagingDisk::open(staging, "simulated", meta.mount_state()).await?);
+            }
+            Ok(Client::build(meta, store, config, buffers))
+        })
+    }
+
     fn build(meta: Meta, store: Store, config: &ClientConfig, buffers: Buffers) -> Client {
         let namespace = Namespace::new(meta.clone(), config.sync_names);
         let buffers = Buffers { state: meta.mount_state().clone(), ..buffers };

@@ -178,7 +178,7 @@ impl Files {
     /// Commits every open file that `which` selects. Tries all files, and returns the first
     /// failure.
     pub(crate) async fn commit_all(self: &Arc<Self>, which: impl Fn(InodeId) -> bool) -> Result<(), FsError> {
-        self.commit_files(self.table.all().into_iter().filter(|file| which(file.inode)).collect()).await
+        self.commit_files(self.table.uncommitted().into_iter().filter(|file| which(file.inode)).collect()).await
     }
 
     async fn commit_files(self: &Arc<Self>, files: Vec<Arc<OpenFile>>) -> Result<(), FsError> {

@@ -69,6 +69,8 @@ pub(crate) struct Buffers {
     pub(crate) bytes: u64,
     /// The log for samples of the host's memory.
     pub(crate) sample_log: Option<SampleLog>,
+    /// The budget does not follow the host's memory.
+    pub(crate) ignores_host: bool,
     /// The local cache.
     pub(crate) local: Option<Arc<DiskCache>>,
     /// The disk that holds segments until they are uploaded.
@@ -187,12 +189,14 @@ impl Files {
     }
 
     fn start_workers(self: &Arc<Self>, buffers: Buffers, unused_queue: mpsc::Receiver<SegmentId>) {
-        let Buffers { bytes, sample_log, .. } = buffers;
+        let Buffers { bytes, sample_log, ignores_host, .. } = buffers;
         let files = Arc::downgrade(self);
         let workers = &self.workers;
-        workers.start(WorkerKind::MemoryPressure, |worker| {
-            reclaim::follow_pressure(worker, files.clone(), bytes, sample_log)
-        });
+        if !ignores_host {
+            workers.start(WorkerKind::MemoryPressure, |worker| {
+                reclaim::follow_pressure(worker, files.clone(), bytes, sample_log)
+            });
+        }
         workers.start(WorkerKind::BufferReclaim, |worker| reclaim::run(worker, files.clone()));
         workers.start(WorkerKind::WriteBack, |worker| writeback::run(worker, files.clone()));
         workers

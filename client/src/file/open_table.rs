@@ -131,8 +131,17 @@ impl OpenTable {
         self.lock().open.get(&inode).is_some_and(|e| e.orphan)
     }
 
+    /// In no particular order.
     pub(crate) fn all(&self) -> Vec<Arc<OpenFile>> {
         self.lock().open.values().filter_map(|e| e.file.clone()).collect()
+    }
+
+    /// The files that are not clean, in the order of their inodes, so that a simulation repeats.
+    pub(crate) fn uncommitted(&self) -> Vec<Arc<OpenFile>> {
+        let mut files = self.all();
+        files.retain(|file| !file.is_clean());
+        files.sort_unstable_by_key(|file| file.inode);
+        files
     }
 
     pub(crate) fn is_open(&self, inode: InodeId) -> bool {

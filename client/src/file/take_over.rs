@@ -177,14 +177,14 @@ impl Files {
     /// See [`crate::Client::store_buffers`].
     pub(crate) async fn store_buffers(self: &Arc<Self>) -> Result<(), FsError> {
         self.commit_closed().await?;
-        let files = self.table.all().into_iter().filter(|file| !file.is_clean());
+        let files = self.table.uncommitted().into_iter();
         try_join_all(files.map(|file| async move { self.store_file(&file).await.map(drop) })).await.map(drop)
     }
 
     /// See [`crate::Client::hand_over`].
     pub(crate) async fn hand_over(self: &Arc<Self>) -> Result<StoredFiles, FsError> {
         self.commit_closed().await?;
-        let files = self.table.all().into_iter().filter(|file| !file.is_clean());
+        let files = self.table.uncommitted().into_iter();
         Ok(StoredFiles { _files: try_join_all(files.map(|file| self.hand_over_file(file))).await? })
     }
 

@@ -37,14 +37,14 @@ impl Files {
             }
             None => false,
         };
-        let files = self.table.all().into_iter().filter(|f| !f.is_clean() && !f.is_failing() && !f.is_committing());
+        let files = self.table.uncommitted().into_iter().filter(|f| !f.is_failing() && !f.is_committing());
         files.filter(|f| f.with(is_due) && !self.table.is_orphan(f.inode)).collect()
     }
 
     /// While memory is short, retries the blocks whose upload or commit has failed.
     fn retry_failed_blocks(self: &Arc<Self>) {
         if self.budget.is_short() {
-            for file in self.table.all() {
+            for file in self.table.uncommitted() {
                 if !file.is_committing() && file.with(|state| state.in_doubt().is_some()) {
                     // After the commit is resolved, its blocks are either committed or free to be
                     // uploaded.
