@@ -289,6 +289,8 @@ mod append_test;
 #[cfg(test)]
 mod backup_test;
 #[cfg(test)]
+mod cancel_test;
+#[cfg(test)]
 mod clone_test;
 #[cfg(test)]
 mod data_test;

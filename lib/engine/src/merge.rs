@@ -12,6 +12,7 @@ use pando_types::{FeatureLevel, ProjectId, SessionId, ShardId};
 
 use crate::error::{Corrupt, ReadError};
 use crate::keys::account::{self, Account};
+use crate::keys::ended_session::EndedSession;
 use crate::keys::op_result::{self, OpResults};
 use crate::keys::session::{self, Session};
 use crate::keys::shard::{self, ShardState};
@@ -39,8 +40,8 @@ pub fn merge(view: &impl View, new: ShardId, origin: &MergeOrigin) -> Result<Opt
     merge.state()?;
     merge.snapshots()?;
     merge.projects()?;
-    let sessions = merge.sessions()?;
-    merge.replies(&sessions)?;
+    let replies_from = merge.sessions()?;
+    merge.replies(&replies_from)?;
     merge.batch.put(shard::applied_key(new), shard::encode_applied(&origin.mark));
     Ok(Some(merge.batch))
 }
@@ -140,8 +141,8 @@ impl<V: View> Merge<'_, V> {
         Ok(())
     }
 
-    /// Returns the sessions that stay open.
-    fn sessions(&mut self) -> Result<BTreeMap<SessionId, Session>, ReadError> {
+    /// Returns the sessions whose replies stay, each with the first sequence of these.
+    fn sessions(&mut self) -> Result<BTreeMap<SessionId, u64>, ReadError> {
         let mut sessions = BTreeMap::new();
         for (key, value) in self.records(session::prefix)? {
             let found = Session::decode(&value)?;
@@ -149,23 +150,46 @@ impl<V: View> Merge<'_, V> {
             known.acked = known.acked.max(found.acked);
             known.declaration = known.declaration.zip(found.declaration).map(|(one, other)| union(one, other));
         }
-        // The source that has ended a session has dropped its replies, locks and segments.
-        for (key, value) in self.records(ended_session::prefix)? {
-            let id = session::parse(&key[PREFIX_BYTES..])?;
-            sessions.remove(&id);
-            self.batch.put(ended_session::key(self.new, id), value);
+        let mut replies_from = BTreeMap::new();
+        // The source that has ended a session has dropped its locks and segments.
+        for (id, mut ended) in self.ended_sessions()? {
+            if let Some(open) = sessions.remove(&id) {
+                ended.replies_from = ended.replies_from.map(|first| first.max(open.acked));
+            }
+            if let Some(first) = ended.replies_from {
+                replies_from.insert(id, first);
+            }
+            self.batch.put(ended_session::key(self.new, id), ended.encode());
         }
-        for (id, session) in &sessions {
-            self.batch.put(session::key(self.new, *id), session.encode());
+        for (id, session) in sessions {
+            replies_from.insert(id, session.acked);
+            self.batch.put(session::key(self.new, id), session.encode());
         }
-        Ok(sessions)
+        Ok(replies_from)
     }
 
-    fn replies(&mut self, sessions: &BTreeMap<SessionId, Session>) -> Result<(), ReadError> {
+    /// A missing reply proves something only where both sources have kept theirs.
+    fn ended_sessions(&self) -> Result<BTreeMap<SessionId, EndedSession>, ReadError> {
+        let mut all: BTreeMap<SessionId, EndedSession> = BTreeMap::new();
+        for (key, value) in self.records(ended_session::prefix)? {
+            let id = session::parse(&key[PREFIX_BYTES..])?;
+            let mut ended = EndedSession::decode(&value)?;
+            if let Some(other) = all.get(&id) {
+                ended.replies_from = ended.replies_from.zip(other.replies_from).map(|(one, other)| one.max(other));
+                if ended.replies_from.is_some() {
+                    ended.time = ended.time.max(other.time);
+                }
+            }
+            all.insert(id, ended);
+        }
+        Ok(all)
+    }
+
+    fn replies(&mut self, replies_from: &BTreeMap<SessionId, u64>) -> Result<(), ReadError> {
         let mut replies: BTreeMap<(SessionId, u64), OpResults> = BTreeMap::new();
         for (key, value) in self.records(op_result::shard_prefix)? {
             let (id, record) = op_result::parse(&key[PREFIX_BYTES..])?;
-            if sessions.get(&id).is_some_and(|session| record >= op_result::record_of(session.acked)) {
+            if replies_from.get(&id).is_some_and(|first| record >= op_result::record_of(*first)) {
                 replies.entry((id, record)).or_default().0.extend(OpResults::decode(&value)?.0);
             }
         }

@@ -131,7 +131,10 @@ pub(crate) fn apply<V: View>(txn: &mut Txn<'_, V>, envelope: &Envelope) -> Resul
     }
     match txn.deduplicate(op, envelope.acked)? {
         Dedup::Applied(reply) => Ok(reply),
-        Dedup::Stale => Ok(Reply::Stale),
+        Dedup::Stale => match envelope.command {
+            Command::Cancel { home } => session::kept_reply(txn, op, home),
+            _ => Ok(Reply::Stale),
+        },
         Dedup::New => {
             if txn.is_behind && facts.waits_for_generation {
                 return Ok(Reply::Busy);
@@ -164,7 +167,8 @@ fn dispatch<V: View>(txn: &mut Txn<'_, V>, op: OpId, command: &Command) -> Resul
     reply_of(match command {
         Command::OpenSession | Command::OpenTenantSession { .. } | Command::ReopenSession { .. }
         | Command::JoinSession { .. } | Command::CloseSession { .. } | Command::Declare { .. }
-        | Command::SkipSessions { .. } | Command::SweepSessions { .. } => change_sessions(txn, command),
+        | Command::SkipSessions { .. } | Command::SweepSessions { .. }
+        | Command::ExpireSession { .. } | Command::Cancel { .. } => change_sessions(txn, command),
         Command::Create(create) | Command::CreateNear(create) => create::create(txn, create),
         Command::CreateDelegated(create) => create::create_as(txn, create, create::Identity::Delegated(op.session)),
         Command::Unlink { parent, name, unheld } => unlink::unlink(txn, op.session, *parent, name, *unheld),
@@ -254,6 +258,9 @@ fn change_sessions<V: View>(txn: &mut Txn<'_, V>, command: &Command) -> Result<R
         Command::OpenTenantSession { tenant, place } => session::open(txn, *tenant, *place),
         Command::ReopenSession { place } => session::reopen(txn, *place),
         Command::CloseSession { session } => session::close(txn, *session),
+        Command::ExpireSession { session } => session::expire(txn, *session),
+        // The refusal is stored, so a late copy of the change gets it too.
+        Command::Cancel { .. } => Err(Errno::ECANCELED.into()),
         Command::Declare { session, declaration } => session::declare(txn, *session, *declaration),
         Command::SkipSessions { count } => Ok(session::skip(txn, *count)),
         Command::JoinSession { session } => session::join(txn, *session),

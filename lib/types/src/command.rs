@@ -397,6 +397,12 @@ pub enum Command {
     RecordUses { job: Option<Box<NamedJob>>, directories: Vec<InodeId>, uses: Vec<DirectoryUse> },
     /// Adds as many to the list of a job. The directories are not checked. Reply: [`Reply::Done`].
     IndexUses { job: Box<NamedJob>, uses: Vec<(InodeId, DirectoryUse)> },
+    /// Like [`Command::CloseSession`], but keeps the session's replies for [`Command::Cancel`].
+    ExpireSession { session: SessionId },
+    /// Sent under the op id of a change that got no answer, to the shard of `home`. Gets that
+    /// change's reply, or ECANCELED if it was not applied and never will be. [`Reply::Stale`] if
+    /// the shard no longer knows.
+    Cancel { home: InodeId },
 }
 
 /// Whether the attribute of a [`Command::SetXattr`] may or must exist.

@@ -81,6 +81,9 @@ impl FeatureLevel {
     /// Directories record which jobs have used them, and how much was read.
     pub const USES: FeatureLevel = FeatureLevel(3);
 
+    /// A shard keeps the unacknowledged replies of a session that its client has not closed.
+    pub const KEPT_REPLIES: FeatureLevel = FeatureLevel(4);
+
     /// The oldest release that can run at this level, if this program knows the level.
     pub fn first_release(self) -> Option<Release> {
         FIRST_RELEASES.get(usize::from(self.0).checked_sub(1)?).copied()

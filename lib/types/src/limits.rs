@@ -111,6 +111,8 @@ pub const INODES_PER_RECLAIM_MAX: usize = 256;
 pub const EXTENTS_PER_RECLAIM_MAX: usize = 4096;
 /// Most unacknowledged operations of a session, and so the most replies stored for it.
 pub const SESSION_WINDOW_OPS: u64 = 1024;
+/// How long a shard keeps the replies of an expired session: twice an outage of a day.
+pub const REPLIES_KEPT_SECONDS: u64 = 48 * 3600;
 /// The default for the most open sessions of a shard: clients are mounts, and each may keep a dedup
 /// record of [`SESSION_WINDOW_OPS`] replies.
 pub const SESSIONS_MAX: usize = 50_000;

@@ -127,19 +127,28 @@ impl Leader {
             if holdings == Some(Holdings::Away) {
                 self.clients.remove_session(session);
             } else {
-                self.close_session(session).await?;
+                self.expire_session(session).await?;
                 info!(%shard, %session, "ended a silent session");
             }
         }
         Ok(())
     }
 
-    /// Ends a session through the log.
+    /// Ends a session whose client is done, or is shut out.
     pub(crate) async fn close_session(&self, session: SessionId) -> Result<Reply, FsError> {
+        self.end_session(session, Command::CloseSession { session }).await
+    }
+
+    /// Ends a session whose client may come back, and ask for its last replies.
+    pub(crate) async fn expire_session(&self, session: SessionId) -> Result<Reply, FsError> {
+        self.end_session(session, Command::ExpireSession { session }.at_level(self.replica.proposer.level())).await
+    }
+
+    async fn end_session(&self, session: SessionId, command: Command) -> Result<Reply, FsError> {
         self.clients.remove_session(session);
-        let closed = self.replica.proposer.propose_own(Command::CloseSession { session }).await?;
+        let ended = self.replica.proposer.propose_own(command).await?;
         self.clients.remove_queue(session);
-        Ok(closed)
+        Ok(ended)
     }
 
     /// Ends the evicted sessions that are still open in this shard.

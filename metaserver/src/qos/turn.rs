@@ -102,6 +102,7 @@ fn demand_of<'a>(leader: &Leader, caller: &Caller, command: &'a Command) -> Dema
     let demand = Demand::new(command.facts().home.first(), Work::Change(command));
     match command {
         Command::Lock { change: LockChange::Release(_) | LockChange::HandBack(_), .. }
+        | Command::Cancel { .. }
         | Command::ReleaseOrphans { .. } => Demand { may_wait: false, ..demand },
         // A client commits its closed files before it returns a directory.
         Command::Commit(_) | Command::CommitLogged(..) | Command::ReserveInodes { .. } => {

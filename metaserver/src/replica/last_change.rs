@@ -34,6 +34,8 @@ pub(super) fn is_change(entry: &LogEntry) -> bool {
                 | ReopenSession { .. }
                 | JoinSession { .. }
                 | CloseSession { .. }
+                | ExpireSession { .. }
+                | Cancel { .. }
                 | Declare { .. }
                 | Lock { .. }
                 | RecallAllowance { .. }

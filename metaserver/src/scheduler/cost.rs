@@ -88,7 +88,7 @@ pub(super) fn operations_of(command: &Command) -> u32 {
         Command::Publish(publish) => publish.files.len(),
         // They follow from operations that were counted.
         Command::ReleaseOrphans { .. } | Command::ReserveInodes { .. } | Command::Annotate { .. } => 0,
-        Command::RecordUses { .. } | Command::IndexUses { .. } => 0,
+        Command::RecordUses { .. } | Command::IndexUses { .. } | Command::Cancel { .. } => 0,
         _ => 1,
     };
     operations as u32

@@ -128,6 +128,8 @@ fn each_inode(command: &mut Command, visit: &mut impl FnMut(&mut InodeId, Option
         }
         // The engine ignores all inodes but those that the sender's session holds.
         ReleaseOrphans { .. } => {}
+        // The inode only names a shard, and the reply is one of the sender's session.
+        Cancel { .. } => {}
         Stage { .. } | ReportStaged { .. } => {}
         OpenSession | ReopenSession { .. } | OpenTenantSession { .. } | JoinSession { .. } | CloseSession { .. }
         | Prepare { .. } | Decide(_) | Finish { .. } | Abort { .. } | Forget { .. } | Fragment { .. }
@@ -135,7 +137,7 @@ fn each_inode(command: &mut Command, visit: &mut impl FnMut(&mut InodeId, Option
         | DropHistory { .. } | SetShardMap(_) | Split { .. } | SetDivergence(_) | Revoke { .. } | PrepareDigest
         | RewindTime(_) | SetProjects(_) | MarkProject { .. } | Retag { .. } | RecallAllowance { .. }
         | GrantAllowance { .. } | NearQuota(_) | Purge { .. } | Repack(_) | SetAccessKey { .. }
-        | SkipSessions { .. } | Declare { .. } | Unlog { .. } | EndGeneration | AmendSnapshots(_)
+        | SkipSessions { .. } | Declare { .. } | Unlog { .. } | EndGeneration | AmendSnapshots(_) | ExpireSession { .. }
         | Freeze { .. } | Thaw { .. } | SweepSessions { .. } | LinkSlots { .. } | Unfragment { .. } => {
             return Err(FsError::user(Errno::EPERM));
         }

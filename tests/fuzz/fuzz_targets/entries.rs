@@ -42,6 +42,7 @@ fn accepts_any_arguments(command: &Command) -> bool {
         command,
         Command::OpenSession
             | Command::CloseSession { .. }
+            | Command::ExpireSession { .. }
             | Command::Reclaim { .. }
             | Command::ForgetSegments { .. }
             | Command::SetSnapshots(_)

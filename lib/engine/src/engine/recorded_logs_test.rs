@@ -54,7 +54,8 @@ impl Drop for Recorder {
         let thread = std::thread::current();
         let test = thread.name().and_then(|name| name.rsplit("::").next()).unwrap_or_default();
         // The oldest version that holds the whole log, so that it is replayed at every level.
-        let mut versions = Format::LogEntry.versions().iter().filter(|version| version.level >= level_needed(&self.0));
+        let oldest = Format::LogEntry.at(level_needed(&self.0));
+        let mut versions = Format::LogEntry.versions().iter().filter(|version| version.level >= oldest.level);
         let is_whole = |bytes: &Vec<u8>| {
             let (_, log): (String, Vec<LogEntry>) = codec::decode(Format::LogEntry, bytes).unwrap();
             log.iter().zip(&self.0).all(|(read, written)| read.commands == written.commands)

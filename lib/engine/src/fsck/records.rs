@@ -6,7 +6,7 @@ use pando_types::{Format, InodeId, NamedSnapshot, Reply, SessionId, SlotId, code
 use super::Check;
 use crate::error::{Corrupt, EngineError};
 use crate::keys::dentry::Dentry;
-use crate::keys::ended_session::EndedSession;
+use crate::keys::ended_session::{self, EndedSession};
 use crate::keys::file_lock::FileLocks;
 use crate::keys::inode::{self, Head, Inode};
 use crate::keys::op_result::{self, OpResults};
@@ -205,11 +205,19 @@ impl<V: View> Check<'_, V> {
         Ok(())
     }
 
+    /// The first sequence whose reply a session may have.
+    fn replies_from(&self, id: SessionId) -> Result<Option<u64>, EngineError> {
+        if let Some(open) = self.view.get(&session::key(self.shard, id))? {
+            return Ok(Some(Session::decode(&open)?.acked));
+        }
+        let Some(ended) = self.view.get(&ended_session::key(self.shard, id))? else { return Ok(None) };
+        Ok(EndedSession::decode(&ended)?.replies_from)
+    }
+
     pub(super) fn op_result(&mut self, rest: &[u8], value: &[u8]) -> Result<(), EngineError> {
         let (id, record) = op_result::parse(rest)?;
-        let session = self.view.get(&session::key(self.shard, id))?;
-        let session = session.ok_or_else(|| Corrupt(format!("replies of session {id}, which is not open")))?;
-        let acked = Session::decode(&session)?.acked;
+        let acked =
+            self.replies_from(id)?.ok_or_else(|| Corrupt(format!("replies of session {id}, which is not open")))?;
         let window = op_result::record_of(acked)..=op_result::record_of(acked.saturating_add(SESSION_WINDOW_OPS));
         self.expect(window.contains(&record), || format!("session {id} keeps replies outside its window"));
         for reply in OpResults::decode(value)?.0.values() {

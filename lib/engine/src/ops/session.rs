@@ -1,12 +1,15 @@
 //! Sessions: opened and closed by the leader.
+//!
+//! Invariant: an ended session never returns, so its kept replies say for good what it has applied.
 
 use pando_types::caller::TenantId;
 use pando_types::holdings::Declaration;
 use pando_types::limits::STORE_FOLDERS;
-use pando_types::{Errno, FeatureLevel, Reply, SessionId};
+use pando_types::{Errno, FeatureLevel, InodeId, OpId, Reply, SessionId};
 
 use super::OpError;
 use crate::effect::Effect;
+use crate::error::EngineError;
 use crate::keys::ended_session::{self, EndedSession};
 use crate::kv::View;
 use crate::txn::Txn;
@@ -17,7 +20,7 @@ pub(super) fn open<V: View>(txn: &mut Txn<'_, V>, tenant: TenantId, mount_id: u6
     if mount_id != 0
         && let Some(earlier) = txn.session_of_mount(tenant, mount_id)?
     {
-        close(txn, earlier)?;
+        expire(txn, earlier)?;
     }
     let id = txn.open_session(tenant, mount_id).ok_or(Errno::ENOSPC)?;
     txn.effect(Effect::SessionOpened(id));
@@ -63,26 +66,63 @@ pub(super) fn declare<V: View>(
     if txn.declare(session, declaration)? { Ok(Reply::Done) } else { Err(Errno::ESTALE.into()) }
 }
 
-/// Ends a session. Its orphan records stay, and [`crate::read::free_orphans`] finds them.
+/// Ends a session whose client waits for no reply.
 pub(super) fn close<V: View>(txn: &mut Txn<'_, V>, session: SessionId) -> Result<Reply, OpError> {
-    if session == SessionId::LEADER || !txn.close_session(session)? {
-        return Ok(Reply::Done);
+    end(txn, session, false)
+}
+
+/// Ends a session whose client may come back, and ask what has become of its last changes.
+pub(super) fn expire<V: View>(txn: &mut Txn<'_, V>, session: SessionId) -> Result<Reply, OpError> {
+    let keeps_replies = txn.level() >= FeatureLevel::KEPT_REPLIES;
+    end(txn, session, keeps_replies)
+}
+
+/// The session's orphan records stay, and [`crate::read::free_orphans`] finds them.
+fn end<V: View>(txn: &mut Txn<'_, V>, session: SessionId, keeps_replies: bool) -> Result<Reply, OpError> {
+    let Some(removed) = txn.remove_session(session)? else { return Ok(Reply::Done) };
+    let mut ended = EndedSession { time: txn.now(), swept_folders: 0, replies_from: None };
+    if keeps_replies {
+        ended.replies_from = Some(removed.acked);
+    } else {
+        txn.delete_replies(session)?;
     }
     if txn.level() >= FeatureLevel::ENDED_SESSIONS {
-        txn.put(ended_session::key(txn.shard(), session), EndedSession { time: txn.now(), swept_folders: 0 }.encode());
+        txn.put(ended_session::key(txn.shard(), session), ended.encode());
     }
     txn.effect(Effect::SessionClosed(session));
     Ok(Reply::Done)
 }
 
-/// Records the progress of the search for leaks, or forgets ended sessions.
+/// Answers a cancellation that is in the window of no open session.
+pub(super) fn kept_reply<V: View>(txn: &mut Txn<'_, V>, op: OpId, home: InodeId) -> Result<Reply, EngineError> {
+    // After a split, the other shard may have applied the change.
+    if !txn.owns(home.slot()) {
+        return Ok(Reply::Elsewhere);
+    }
+    let replies_from = find_ended(txn, op.session)?.and_then(|ended| ended.replies_from);
+    if replies_from.is_none_or(|first| op.sequence < first) {
+        return Ok(Reply::Stale);
+    }
+    Ok(txn.stored_reply(op)?.unwrap_or(Reply::Refused(Errno::ECANCELED)))
+}
+
+fn find_ended<V: View>(txn: &Txn<'_, V>, session: SessionId) -> Result<Option<EndedSession>, EngineError> {
+    let value = txn.get(&ended_session::key(txn.shard(), session))?;
+    Ok(value.map(|value| EndedSession::decode(&value)).transpose()?)
+}
+
+/// Records the progress of the search for leaks, or forgets ended sessions whose replies are due.
 pub(super) fn sweep<V: View>(txn: &mut Txn<'_, V>, sessions: &[SessionId], folders: u16) -> Result<Reply, OpError> {
     for session in sessions {
+        let Some(ended) = find_ended(txn, *session)? else { continue };
         let key = ended_session::key(txn.shard(), *session);
-        if folders >= STORE_FOLDERS {
-            txn.delete(key);
-        } else if let Some(value) = txn.get(&key)? {
-            txn.put(key, EndedSession { swept_folders: folders, ..EndedSession::decode(&value)? }.encode());
+        if folders < STORE_FOLDERS || ended.keeps_replies(txn.now()) {
+            txn.put(key, EndedSession { swept_folders: folders, ..ended }.encode());
+            continue;
+        }
+        txn.delete(key);
+        if ended.replies_from.is_some() {
+            txn.delete_replies(*session)?;
         }
     }
     Ok(Reply::Done)

@@ -1,7 +1,7 @@
 //! The sessions and stored replies in a transaction, for deduplication.
 //!
 //! Invariant: a session's final replies in `[acked, acked + SESSION_WINDOW_OPS)` are stored. No
-//! others are needed.
+//! others are needed. They outlast a session that expires (`ops/session.rs`).
 
 use std::collections::BTreeMap;
 
@@ -109,12 +109,16 @@ impl<V: View> Txn<'_, V> {
         Ok(open + stored.iter().filter(|id| !cached.contains_key(id)).count() > 1)
     }
 
-    /// Deletes a session and its replies. Returns whether it was open.
-    pub fn close_session(&mut self, id: SessionId) -> Result<bool, EngineError> {
-        if !self.session_alive(id)? {
-            return Ok(false);
-        }
-        self.sessions.sessions.insert(id, Dirty { value: None, dirty: true });
+    /// Deletes a session, but not its replies. `None` if it was not open.
+    pub fn remove_session(&mut self, id: SessionId) -> Result<Option<Session>, EngineError> {
+        let cached = self.session(id)?;
+        let removed = cached.value.take();
+        cached.dirty |= removed.is_some();
+        Ok(removed)
+    }
+
+    /// Deletes the replies of a session that has ended.
+    pub fn delete_replies(&mut self, id: SessionId) -> Result<(), EngineError> {
         self.sessions.results.retain(|(session, _), _| *session != id);
         let prefix = op_result::prefix(self.shard, id);
         let staged =
@@ -122,7 +126,7 @@ impl<V: View> Txn<'_, V> {
         for (_, record) in staged {
             self.delete(op_result::key(self.shard, id, record));
         }
-        Ok(true)
+        Ok(())
     }
 
     /// Whether this shard knows that the client no longer waits for an operation, of any shard.
@@ -142,15 +146,14 @@ impl<V: View> Txn<'_, V> {
             let value = Some(Session { acked, ..session });
             self.sessions.sessions.insert(op.session, Dirty { value, dirty: true });
         }
+        Ok(self.stored_reply(op)?.map_or(Dedup::New, Dedup::Applied))
+    }
+
+    pub fn stored_reply(&mut self, op: OpId) -> Result<Option<Reply>, EngineError> {
         let results = self.results(op.session, op_result::record_of(op.sequence))?;
-        match results.value.0.get(&op_result::index_of(op.sequence)) {
-            None => Ok(Dedup::New),
-            Some(reply) => {
-                let damaged =
-                    |error| Corrupt(format!("reply of session {} operation {}: {error}", op.session, op.sequence));
-                Ok(Dedup::Applied(codec::decode(Format::StoredReply, reply).map_err(damaged)?))
-            }
-        }
+        let Some(reply) = results.value.0.get(&op_result::index_of(op.sequence)) else { return Ok(None) };
+        let damaged = |error| Corrupt(format!("reply of session {} operation {}: {error}", op.session, op.sequence));
+        Ok(Some(codec::decode(Format::StoredReply, reply).map_err(damaged)?))
     }
 
     /// Stores the reply of a new operation.

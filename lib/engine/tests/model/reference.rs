@@ -198,7 +198,8 @@ impl Model {
                 self.sessions.insert(SessionId(self.last_session), ());
                 Ok(Reply::Session(SessionId(self.last_session)))
             }
-            Command::CloseSession { session } => {
+            Command::Cancel { .. } => Err(Errno::ECANCELED),
+            Command::CloseSession { session } | Command::ExpireSession { session } => {
                 self.sessions.remove(session);
                 Ok(Reply::Done)
             }

@@ -167,10 +167,10 @@ impl Command {
             OpenSession | ReopenSession { .. } | JoinSession { .. } => bookkeeping(Leader),
             OpenTenantSession { .. } | PrepareDigest | RewindTime(_) => bookkeeping(Leader).since(2),
             SkipSessions { .. } | Declare { .. } | Thaw { .. } => bookkeeping(Leader).since(3),
-            SweepSessions { sessions, .. } => bookkeeping(Leader).plus_numbers(sessions.len()).since(3),
             LinkSlots { links, .. } => bookkeeping(Leader).plus_numbers(links.len()).since(3),
             Freeze { .. } => bookkeeping(AnyLeader).since(3),
-            CloseSession { session } => bookkeeping(LeaderFor(*session)),
+            CloseSession { .. } | ExpireSession { .. } | SweepSessions { .. } => session_end(self),
+            Cancel { home } => bookkeeping(Client).at(*home).since(4),
             Reclaim { inodes } => orphans(Leader, inodes),
             ForgetSegments { segments } => bookkeeping(Leader).plus_numbers(2 * segments.len()),
             Unlog { segments } => bookkeeping(Leader).plus_numbers(2 * segments.len()).since(3),
@@ -213,7 +213,7 @@ impl Command {
             | DropHistory { .. } | SetShardMap(_) | Split { .. } | SetDivergence(_) | Revoke { .. } | PrepareDigest
             | RewindTime(_) | SetProjects(_) | MarkProject { .. } | Retag { .. } | RecallAllowance { .. }
             | GrantAllowance { .. } | NearQuota(_) | Adopt { .. } | Purge { .. } | Repack(_) | SetAccessKey { .. }
-            | RecordUses { .. } | IndexUses { .. }
+            | RecordUses { .. } | IndexUses { .. } | ExpireSession { .. } | Cancel { .. }
             | Annotate { .. } | SkipSessions { .. } | CommitLogged(..) | Unlog { .. } | Declare { .. }
             | EndGeneration | Freeze { .. } | Thaw { .. } | SweepSessions { .. } | LinkSlots { .. }
             | Unfragment { .. } | CreateSnapshotAtHome { .. } | DeleteSnapshotAtHome { .. } | AmendSnapshots(_) => {}
@@ -435,6 +435,15 @@ fn orphans(sender: SentBy, inodes: &[InodeId]) -> CommandFacts<'_> {
 fn release_orphans(inodes: &[InodeId]) -> CommandFacts<'_> {
     CommandFacts { repeatable: true, ..orphans(SentBy::Client, inodes) }
         .invalid_if(inodes.len() > INODES_PER_RELEASE_MAX, Errno::E2BIG)
+}
+
+fn session_end(command: &Command) -> CommandFacts<'_> {
+    match command {
+        Command::CloseSession { session } => bookkeeping(SentBy::LeaderFor(*session)),
+        Command::ExpireSession { .. } => bookkeeping(SentBy::Leader).since(4),
+        Command::SweepSessions { sessions, .. } => bookkeeping(SentBy::Leader).plus_numbers(sessions.len()).since(3),
+        _ => unreachable!("the command ends no session"),
+    }
 }
 
 fn staging(folder: &str) -> CommandFacts<'_> {

@@ -18,6 +18,11 @@ impl Command {
             Command::ReportStaged { session, place, is_stored } => {
                 Command::Stage { session, place: (!is_stored).then_some(place) }
             }
+            // The session's replies are not kept.
+            Command::ExpireSession { session } => Command::CloseSession { session },
+            // This takes the op id and changes nothing, because no inode has the id of a lease. Its
+            // reply is `Done` in place of ECANCELED.
+            Command::Cancel { home } => Command::ReleaseOrphans { inodes: vec![home.links_lease()] },
             other => other,
         }
     }

@@ -243,6 +243,7 @@ formats! {
     }
     EndedSession "record of an ended session" {
         1, level 3, since (0, 3, 0), ALWAYS, b"\x01\x07\0\0\0\0\0\0\0\x03\0";
+        2, level 4, since (0, 4, 0), ALWAYS, b"\x02\x07\0\0\0\0\0\0\0\x03\0\x05\0\0\0\0\0\0\0";
     }
     InterimSnapshots "record of interim snapshots" {
         1, level 3, since (0, 3, 0), ALWAYS, b"\x01\x01\x01\x03\x04\x01\x07\x01\x02\x04\x01\0\x01\x01\x05\x04\x06";
