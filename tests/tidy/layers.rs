@@ -177,7 +177,7 @@ pub const LAYERS: &[Layer] = &[
             "recall_loop watchdog",
             "connection",
             "copies report retry",
-            "cluster_choice leases recall_handler snapshot_inodes",
+            "cluster_choice leases recall_handler sent_commit snapshot_inodes",
             "boot_clock change_record clock fragments held_back holdings link_rounds previous_session project_presence reply router session snapshot_access",
             "avoided_servers mount_state outages",
         ],

@@ -2,6 +2,8 @@
 //!
 //! Not here: the verbs (`meta.rs`), retries within one session (`retry.rs`).
 
+mod commits;
+
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
@@ -22,11 +24,10 @@ use crate::previous_session::SessionFile;
 use crate::recall_loop::{self, declare, keep_alive};
 use crate::reply::FromReply;
 use crate::retry::{CallFailure, across_merges};
+use crate::sent_commit::{CommitTerms, SEGMENTS_ENDED};
 use crate::session::{ClientSession, PendingOp};
 use crate::snapshot_inodes::changes_snapshot;
 
-/// The error of a commit that was not applied, because its segments may be collected.
-pub(crate) const SEGMENTS_ENDED: &str = "the session that stored these bytes has ended";
 /// The time allowed for closing a session. A shard that misses the request lets the session expire.
 const CLOSE_TIME_MAX: Duration = Duration::from_secs(5);
 
@@ -39,8 +40,16 @@ pub(crate) struct Calls {
     pub(crate) is_given_up: Option<Arc<dyn Fn() -> bool + Send + Sync>>,
     /// Where a change that must not happen twice saves its progress.
     pub(crate) record: Option<Arc<ChangeRecord>>,
+    /// Set for a commit that keeps its id until it is answered.
+    pub(crate) commit_terms: Option<Arc<CommitTerms>>,
     /// Reads fail at once if their shard is known to be down.
     pub(crate) skips_outages: bool,
+}
+
+struct NextChange {
+    session: Arc<ClientSession>,
+    op: Arc<PendingOp>,
+    acked: u64,
 }
 
 /// What a successor must know of the answer to a change.
@@ -55,7 +64,7 @@ pub(crate) fn outcome_of(answer: &Result<Response, CallFailure>) -> ChangeOutcom
 
 impl Calls {
     pub(crate) fn new(connection: Arc<ClusterConnection>, user: Option<User>) -> Calls {
-        Calls { connection, user, is_given_up: None, record: None, skips_outages: false }
+        Calls { connection, user, is_given_up: None, record: None, commit_terms: None, skips_outages: false }
     }
 
     /// Sends a request to the leader of the slot's shard.
@@ -139,19 +148,23 @@ impl Calls {
             command,
         }));
         loop {
-            let session = self.session(slot, deadline).await?;
-            let op = self.begin(&session, &mut deadline).await?;
+            let NextChange { session, op, acked } = self.next_change(slot, &mut deadline).await?;
             message.session = session.id;
             let envelope = &mut message.request.change_mut().expect("the message was made of a change").envelope;
             let facts = envelope.command.facts();
             if facts.has_foreign_segment(session.id) {
                 return Err(FsError::unavailable(SEGMENTS_ENDED));
             }
-            let repeatable = facts.repeatable;
+            // A repeated commit would undo what other clients have written in between.
+            let repeatable = facts.repeatable && self.commit_terms.is_none();
+            let commit = self.begin_commit(&op, &envelope.command)?;
             envelope.op = op.id();
-            envelope.acked = op.acked();
+            envelope.acked = acked;
             let sending = self.record.as_ref().and_then(|record| record.begin(slot, self.user.as_ref(), envelope));
-            let answer = self.connection.send(slot, &mut message, deadline).await;
+            let answer = match (self.connection.send(slot, &mut message, deadline).await, &commit) {
+                (Err(failure), Some(commit)) => self.after_failed_commit(commit, failure).await,
+                (answer, _) => answer,
+            };
             if let Some(mut sending) = sending {
                 sending.outcome = outcome_of(&answer);
             }
@@ -160,7 +173,7 @@ impl Calls {
                 Ok(response) => return Reply::from_response(response),
                 Err(CallFailure::Error(error)) => return Err(error),
                 Err(CallFailure::HeldBack { wait, error }) => {
-                    drop(op);
+                    op.acknowledge();
                     message.request.change_mut().expect("the message was made of a change").is_retry = false;
                     self.connection.held_back.record(begun, &error.detail);
                     tokio::time::sleep(wait).await;
@@ -179,6 +192,22 @@ impl Calls {
                         return Err(error);
                     }
                 }
+            }
+        }
+    }
+
+    /// Takes an op id, once the slot's shard has no unanswered commit.
+    async fn next_change(&self, slot: SlotId, deadline: &mut Instant) -> Result<NextChange, FsError> {
+        loop {
+            while let Some(commit) = self.unanswered_commit(slot) {
+                self.fate(&commit, *deadline).await?;
+            }
+            let session = self.session(slot, *deadline).await?;
+            let op = Arc::new(self.begin(&session, deadline).await?);
+            let acked = op.acked();
+            // The window may have passed a commit that has timed out meanwhile.
+            if self.unanswered_commit(slot).is_none() {
+                return Ok(NextChange { session, op, acked });
             }
         }
     }
@@ -274,8 +303,10 @@ impl Calls {
     /// Ends the session that the file names, and records all further sessions there.
     pub(crate) async fn use_session_file(&self, path: &Path) {
         let (file, previous) = SessionFile::open(path);
-        let continued = self.connection.sessions.live().map(|session| session.id);
-        if let Some(previous) = previous.filter(|previous| Some(*previous) != continued) {
+        // A take-over continues that session, or leaves it to expire, which keeps its replies.
+        if let Some(previous) = previous
+            && !self.connection.state.is_inherited()
+        {
             self.close_at_shards(previous, Instant::now() + CLOSE_TIME_MAX, |_| true).await;
         }
         *self.connection.session_file.lock() = Some(file);

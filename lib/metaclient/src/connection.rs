@@ -29,6 +29,7 @@ use crate::project_presence::ProjectPresence;
 use crate::recall_handler::RegisteredHandler;
 use crate::retry::{self, CallFailure, RetryPolicy};
 use crate::router::{Router, SlotsByShard};
+use crate::sent_commit::UnansweredCommits;
 use crate::session::{ClientSession, CurrentSession, PendingOp};
 use crate::snapshot_inodes::SnapshotInodes;
 
@@ -46,6 +47,7 @@ pub(crate) struct ClusterConnection {
     /// The directory that this client sees as `/`.
     pub(crate) root: InodeId,
     pub(crate) sessions: CurrentSession,
+    pub(crate) unanswered: UnansweredCommits,
     pub(crate) session_file: Mutex<Option<SessionFile>>,
     /// The number of moves of the object store when this client first asked for its location.
     pub(crate) store_moves: OnceLock<u32>,
@@ -89,6 +91,7 @@ impl ClusterConnection {
             policy,
             root: InodeId::ROOT,
             sessions: CurrentSession::default(),
+            unanswered: UnansweredCommits::default(),
             session_file: Mutex::default(),
             store_moves: OnceLock::new(),
             leases: HeldLeases::default(),

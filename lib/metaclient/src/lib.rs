@@ -28,6 +28,8 @@ mod reply;
 pub mod report;
 mod retry;
 mod router;
+#[doc(hidden)]
+pub mod sent_commit;
 mod session;
 mod snapshot_access;
 pub mod snapshot_inodes;

@@ -13,6 +13,7 @@ mod batches;
 mod cache_group;
 pub mod checks;
 pub mod clone;
+mod commits;
 mod copies;
 pub mod diff;
 mod file_locks;

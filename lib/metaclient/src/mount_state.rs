@@ -67,6 +67,7 @@ pub enum StateKind {
     BackingFile = 21,
     StagingFolder = 22,
     StagedSegment = 23,
+    DelayedUnlock = 24,
 }
 
 /// The content of the records of one kind.

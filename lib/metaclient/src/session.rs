@@ -67,6 +67,8 @@ impl Saved for JoinedShard {
 struct Window {
     next: u64,
     in_progress: BTreeSet<u64>,
+    /// See [`PendingOp::park`].
+    parked: BTreeSet<u64>,
     /// The number of segment ids so far.
     segments: u64,
     record: StateRecord,
@@ -75,6 +77,10 @@ struct Window {
 impl Window {
     /// All sequences below this one have been answered.
     fn acked(&self) -> u64 {
+        self.first_in_progress().min(self.parked.first().copied().unwrap_or(self.next))
+    }
+
+    fn first_in_progress(&self) -> u64 {
         self.in_progress.first().copied().unwrap_or(self.next)
     }
 }
@@ -114,7 +120,7 @@ impl ClientSession {
         let shards = state.inherit::<JoinedShard>()?;
         let newest = state.inherit::<SavedSession>()?.into_iter().max_by_key(|(saved, _)| saved.id);
         let Some((saved, record)) = newest else { return Ok(None) };
-        let window = Window { next: saved.next_op, in_progress: BTreeSet::new(), segments: saved.segments, record };
+        let window = Window { next: saved.next_op, segments: saved.segments, record, ..Window::default() };
         let session = ClientSession::with_window(saved.id, state, window);
         session.holds_polls.store(true, Ordering::Release);
         let own = shards.into_iter().filter(|(joined, _)| joined.session == saved.id);
@@ -158,9 +164,10 @@ impl ClientSession {
     pub(crate) fn try_begin(self: &Arc<Self>) -> Option<PendingOp> {
         let mut window = self.lock();
         let sequence = window.next;
-        if sequence - window.acked() >= SESSION_WINDOW_OPS {
+        if sequence - window.first_in_progress() >= SESSION_WINDOW_OPS {
             return None;
         }
+        window.parked.retain(|parked| sequence - parked < SESSION_WINDOW_OPS);
         window.next += 1;
         window.in_progress.insert(sequence);
         self.save(&mut window);
@@ -262,17 +269,32 @@ impl PendingOp {
     pub(crate) fn acked(&self) -> u64 {
         self.session.lock().acked()
     }
+
+    /// Stops blocking the window, so that a shard that is down does not stop the others. The reply
+    /// stays unacknowledged only until the window passes it.
+    pub(crate) fn park(&self) {
+        self.leave(|parked| parked.insert(self.sequence));
+    }
+
+    pub(crate) fn acknowledge(&self) {
+        self.leave(|parked| parked.remove(&self.sequence));
+    }
+
+    fn leave(&self, change_parked: impl FnOnce(&mut BTreeSet<u64>) -> bool) {
+        let mut window = self.session.lock();
+        let before = window.first_in_progress();
+        window.in_progress.remove(&self.sequence);
+        change_parked(&mut window.parked);
+        let room = window.first_in_progress() - before;
+        drop(window);
+        // Wake only as many waiters as there is room for: hundreds may be waiting.
+        (0..room).for_each(|_| self.session.freed.notify_one());
+    }
 }
 
 impl Drop for PendingOp {
     fn drop(&mut self) {
-        let mut window = self.session.lock();
-        let before = window.acked();
-        window.in_progress.remove(&self.sequence);
-        let room = window.acked() - before;
-        drop(window);
-        // Wake only as many waiters as there is room for: hundreds may be waiting.
-        (0..room).for_each(|_| self.session.freed.notify_one());
+        self.acknowledge();
     }
 }
 
@@ -341,6 +363,17 @@ mod tests {
         let id = second.id().sequence;
         drop(first);
         assert_eq!(second.acked(), id);
+    }
+
+    #[test]
+    fn parked_op_is_unacknowledged_until_it_would_block_the_window() {
+        let session = ClientSession::new(SessionId(4), &MountState::default());
+        let parked = session.try_begin().unwrap();
+        parked.park();
+        for _ in 1..SESSION_WINDOW_OPS {
+            assert_eq!(session.try_begin().unwrap().acked(), 1);
+        }
+        assert_eq!(session.try_begin().unwrap().acked(), SESSION_WINDOW_OPS + 1);
     }
 
     #[tokio::test]

@@ -83,6 +83,12 @@ impl<'a> OwnChange<'a> {
         change
     }
 
+    pub(crate) fn of_inode(table: &'a Mutex<CopyTable>, inode: InodeId) -> OwnChange<'a> {
+        let mut change = OwnChange { table, inodes: Vec::new() };
+        change.add(vec![inode]);
+        change
+    }
+
     /// Adds the inodes that the command has found under its names.
     pub(crate) fn add_reply(&mut self, reply: &Reply) {
         match reply {

@@ -14,8 +14,9 @@ use pando_types::request::{LoggedBytes, NameRead, NamedInode, ReadForeignObject,
 use pando_types::{Attr, Command, Errno, Extent, FileKind, FileName, FsError, InodeId, Reply, SegmentId};
 
 use super::{GETATTRS_MAX, LOOKUPS_MAX, Meta, Renamed, Unlinked};
-use crate::calls::{Calls, SEGMENTS_ENDED};
+use crate::calls::Calls;
 use crate::reply::FromReply;
+use crate::sent_commit::SEGMENTS_ENDED;
 use crate::snapshot_inodes::is_snapshot_inode;
 
 /// The most rounds of a publish while its directory's names move to fragments.
