@@ -155,7 +155,7 @@ impl Client {
         Client::build(meta, store, config, buffers(config))
     }
 
-    /// Like [`Client::new`], for the simulation: with staging, and independent of the host's memory.
+    /// Like [`Client::new`], for the simulation: with staging, and blind to the host's memory.
     #[doc(hidden)]
     pub fn simulated(meta: Meta, store: Store, config: &ClientConfig) -> BoxFuture<'_, Result<Client, FsError>> {
         Box::pin(async move {

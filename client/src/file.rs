@@ -5,6 +5,7 @@
 //! - `write.rs` buffers and uploads bytes, `commit.rs` makes them part of the file, and `read.rs`
 //!   reads them.
 //! - `segments.rs` reaches the object store and the staging disk, and `metadata.rs` the servers.
+//! - `receipt.rs` ties a file to its commit's id, and `fencing.rs` its writes to its file locks.
 //! - `losses.rs` remembers the files whose bytes had to be dropped.
 //! - `take_over.rs` passes open files to a mount's next process.
 //! - `reclaim.rs` frees memory, `projects.rs` keeps to byte limits, and `transfers.rs` limits the
@@ -16,6 +17,7 @@
 //! fsync returns. Every buffer takes its memory from the budget.
 
 mod commit;
+mod fencing;
 pub(crate) mod handle;
 mod losses;
 mod memory_wait;
@@ -27,6 +29,7 @@ mod open_table;
 mod orphans;
 mod projects;
 mod read;
+pub(crate) mod receipt;
 mod reclaim;
 pub(crate) mod segments;
 mod state;

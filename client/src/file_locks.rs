@@ -8,9 +8,12 @@
 //!
 //! Invariants: no lock is granted locally if the shard has been silent long enough to have ended
 //! the session. Bytes written under a lock are committed before another client gets the lock, and
-//! that client sees them.
+//! that client sees them. If the lock is lost first, they are never committed (`file/fencing.rs`).
 
-use std::collections::{BTreeSet, HashMap};
+mod delayed;
+
+use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -29,6 +32,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, Semaphore};
 
+use self::delayed::DelayedUnlock;
 use crate::file::Files;
 use crate::namespace::Namespace;
 
@@ -55,6 +59,7 @@ const SWEEP_PAUSE: Duration = Duration::from_secs(1);
 
 /// The file locks of one client.
 pub struct Locks {
+    this: Weak<Locks>,
     meta: Meta,
     namespace: Namespace,
     open_files: Arc<Files>,
@@ -85,6 +90,9 @@ pub enum Locking {
 struct LockedFile {
     inode: InodeId,
     mount_state: MountState,
+    open_files: Arc<Files>,
+    /// A call to hand the locks back waits for `requesting`.
+    is_recalled: AtomicBool,
     state: Mutex<FileLockState>,
     /// Held while a request about the file's locks is in progress.
     requesting: tokio::sync::Mutex<()>,
@@ -101,13 +109,15 @@ struct FileLockState {
     /// Whether this client is the file's home and grants its locks locally.
     home: bool,
     used: Option<BootInstant>,
+    /// Their locks are still in `table`.
+    delayed: VecDeque<DelayedUnlock>,
     /// The content of `record`.
     saved: Option<SavedLocks>,
     record: StateRecord,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
-struct SavedLocks {
+pub(crate) struct SavedLocks {
     inode: InodeId,
     session: Option<SessionId>,
     home: bool,
@@ -147,7 +157,11 @@ impl FileLockState {
 impl LockedFile {
     fn with<T>(&self, visit: impl FnOnce(&mut FileLockState) -> T) -> T {
         let mut state = self.state.lock();
+        let had_locks = !state.table.is_empty();
         let result = visit(&mut state);
+        if had_locks && state.table.is_empty() {
+            self.open_files.note_unlocked(self.inode);
+        }
         if self.mount_state.is_enabled() {
             self.save(&mut state);
         }
@@ -188,12 +202,25 @@ impl Locks {
         let (files, shards, waits) = (DashMap::new(), Mutex::default(), Mutex::default());
         let remote_waits = Semaphore::new(REMOTE_WAITS_MAX);
         let workers = meta.supervisor().group();
-        Arc::new(Locks { workers, meta, namespace, open_files, files, shards, waits, remote_waits })
+        Arc::new_cyclic(|this| Locks {
+            this: this.clone(),
+            workers,
+            meta,
+            namespace,
+            open_files,
+            files,
+            shards,
+            waits,
+            remote_waits,
+        })
     }
 
-    /// Takes the locks of a predecessor, unless its session has ended.
-    pub(crate) fn inherit(self: &Arc<Self>) -> Result<(), FsError> {
-        for (SavedLocks { inode, session, home, locks }, record) in self.meta.mount_state().inherit()? {
+    /// Takes the locks of a predecessor, unless its session has ended. Returns all that it had.
+    pub(crate) fn inherit(self: &Arc<Self>) -> Result<Vec<SavedLocks>, FsError> {
+        let mut inherited = Vec::new();
+        for (saved, record) in self.meta.mount_state().inherit::<SavedLocks>()? {
+            inherited.push(saved.clone());
+            let SavedLocks { inode, session, home, locks } = saved;
             if !self.meta.continues_session() || !home && locks.is_empty() {
                 continue;
             }
@@ -206,7 +233,17 @@ impl Locks {
                 self.watch_shard(self.meta.shard(inode), None);
             }
         }
-        Ok(())
+        self.inherit_unlocks()?;
+        Ok(inherited)
+    }
+
+    /// Binds the open files of a predecessor to the sessions of their locks.
+    pub(crate) fn fence_files(&self, inherited: &[SavedLocks]) {
+        for saved in inherited {
+            if let Some(session) = saved.session {
+                self.open_files.fence(saved.inode, session, !saved.locks.is_empty());
+            }
+        }
     }
 
     /// Takes a lock unless another one conflicts. ENOLCK.
@@ -228,6 +265,7 @@ impl Locks {
         wanted: Lock,
     ) -> Result<Locking, FsError> {
         let _requesting = file.requesting.lock().await;
+        self.send_delayed(file).await?;
         let mut anew = false;
         loop {
             if let Some(result) = self.take_locally(inode, file, wanted, anew) {
@@ -246,7 +284,7 @@ impl Locks {
             match reply {
                 LockReply::Home { session, locks } => {
                     // Fetch other clients' writes before any local program can get a lock.
-                    self.open_files.refresh(inode).await?;
+                    self.open_files.prepare_for_lock(inode).await?;
                     file.with(|state| state.begin(session, locks));
                     self.watch_shard(self.meta.shard(inode), Some(sent));
                 }
@@ -255,7 +293,9 @@ impl Locks {
                         state.set_session(session);
                         state.table.take(wanted);
                     });
-                    return self.open_files.refresh(inode).await.map(|()| Locking::Held { anew });
+                    self.open_files.prepare_for_lock(inode).await?;
+                    self.open_files.fence(inode, session, true);
+                    return Ok(Locking::Held { anew });
                 }
                 LockReply::Blocked(blocker) => return Ok(Locking::Blocked(self.to_local(blocker))),
                 LockReply::Held(_) => return Err(FsError::bug("the shard did not recall the file's locks")),
@@ -305,6 +345,7 @@ impl Locks {
             }
             let is_downgrade = state.table.has(&wanted) && !wanted.exclusive;
             state.table.take(wanted);
+            self.open_files.fence(inode, state.session.expect("a home has a session"), true);
             if is_downgrade {
                 file.changed.notify_waiters();
             }
@@ -319,7 +360,7 @@ impl Locks {
         if !file.release_locally(&range) {
             let _requesting = file.requesting.lock().await;
             if !file.release_locally(&range) {
-                self.release_at_shard(inode, &file, range).await?;
+                self.release_or_delay(&file, range).await?;
             }
         }
         self.remove_if_unused(inode, &file);
@@ -327,21 +368,15 @@ impl Locks {
     }
 
     async fn release_at_shard(&self, inode: InodeId, file: &LockedFile, range: Lock) -> Result<(), FsError> {
-        self.commit_writes(inode).await;
+        let committed = self.open_files.commit_before_unlock(inode).await;
+        committed
+            .map_err(|error| FsError::unavailable(format!("data written under a lock is not saved yet: {error}")))?;
         match self.meta.change_lock(inode, LockChange::Release(range)).await {
             Err(error) if error.errno != Errno::ENOENT => return Err(error),
             _ => file.with(|state| state.table.release(&range)),
         };
         file.changed.notify_waiters();
         Ok(())
-    }
-
-    /// Commits the file, so that the next lock holder sees the writes. A failure is reported by the
-    /// next close or fsync.
-    async fn commit_writes(&self, inode: InodeId) {
-        if let Err(error) = self.open_files.commit_inode(inode).await {
-            tracing::debug!(%inode, %error, "cannot commit bytes written under a file lock");
-        }
     }
 
     /// The lock that conflicts with `wanted`, if any. Only this client's locks include a process
@@ -399,6 +434,8 @@ impl Locks {
             Arc::new(LockedFile {
                 inode,
                 mount_state: self.meta.mount_state().clone(),
+                open_files: self.open_files.clone(),
+                is_recalled: AtomicBool::new(false),
                 state: Mutex::default(),
                 requesting: tokio::sync::Mutex::default(),
                 changed: Notify::new(),
@@ -475,11 +512,23 @@ impl Locks {
     }
 
     /// Hands a file's locks back to its shard.
-    async fn hand_back(&self, inode: InodeId) {
+    async fn hand_back(self: &Arc<Self>, inode: InodeId) {
         let file = self.file(inode);
+        // The shard repeats its recall, and during an outage each attempt takes long.
+        if file.is_recalled.swap(true, Ordering::AcqRel) {
+            return;
+        }
         let requesting = file.requesting.lock().await;
+        file.is_recalled.store(false, Ordering::Release);
         let was_home = file.with(|state| std::mem::take(&mut state.home));
-        self.commit_writes(inode).await;
+        if let Err(error) = self.open_files.commit_before_unlock(inode).await {
+            tracing::warn!(%inode, %error, "other clients cannot lock a file until its data is saved");
+            file.with(|state| {
+                state.home = was_home;
+                state.used = Some(BootInstant::now());
+            });
+            return self.watch_shard(self.meta.shard(inode), None);
+        }
         let locks = file.with(|state| state.table.locks().to_vec());
         match self.meta.change_lock(inode, LockChange::HandBack(locks)).await {
             Err(error) if error.errno == Errno::ESTALE && was_home => file.with(FileLockState::lose),

@@ -22,16 +22,18 @@ use std::sync::atomic::AtomicBool;
 
 use futures::future::BoxFuture;
 use pando_metaclient::change_record::ChangeRecord;
+use pando_metaclient::sent_commit::{CommitId, SentCommit};
 use pando_metaclient::{BootInstant, Meta, Moment, Renamed, Unlinked};
 use pando_tasks::Supervisor;
 use pando_types::caller::User;
-use pando_types::command::{AttrChange, CloneRange, Commit, Create, LoggedObject, Rename, RenameMode, XattrMode};
+use pando_types::command::{AttrChange, CloneRange, Create, Rename, RenameMode, XattrMode};
 use pando_types::request::{BandwidthGrant, Content, DirectoryPage, LoggedBytes, ReadDir, TakeBandwidth};
 use pando_types::{
     Attr, Errno, ErrorKind, Extent, FeatureLevel, FileKind, FileName, FsError, InodeId, ProjectId, SegmentId,
     SessionId, ShardId, XattrName,
 };
 
+use crate::file::receipt::{CommitReceipt, FileFate};
 use crate::file::{Committed, Metadata, OutgoingCommit};
 use delegation::{DelegatedLookup, Delegations, HeldDelegation, LocalOutcome};
 use name_hints::NameHints;
@@ -572,7 +574,7 @@ impl Namespace {
     }
 
     /// Sends a commit directly to the shard, and caches the results in the files' delegations.
-    async fn commit_at_shard(&self, OutgoingCommit { commit, object }: OutgoingCommit) -> Committed {
+    async fn commit_at_shard(&self, OutgoingCommit { commit, object, senders }: OutgoingCommit) -> Committed {
         let delegations: Vec<_> = commit.files.iter().map(|file| self.delegations().of(file.inode)).collect();
         let counted: Vec<_> = delegations
             .into_iter()
@@ -581,9 +583,11 @@ impl Namespace {
         for (_, delegation) in counted.iter().flatten() {
             delegation.deliver().await;
         }
+        let committing = senders.into_terms().map(|terms| self.meta.committing(terms));
+        let meta = committing.as_ref().unwrap_or(&self.meta);
         let results = match object {
-            Some(object) => self.meta.commit_logged(commit, object).await?,
-            None => self.meta.commit(commit).await?,
+            Some(object) => meta.commit_logged(commit, object).await?,
+            None => meta.commit(commit).await?,
         };
         for (delegation, attr) in counted.iter().zip(&results) {
             if let (Some((change_count, delegation)), Ok(attr)) = (delegation, attr) {
@@ -628,16 +632,31 @@ impl Metadata for Namespace {
         })
     }
 
-    fn commit(&self, commit: Commit) -> BoxFuture<'_, Committed> {
-        Box::pin(self.send_commit(OutgoingCommit { commit, object: None }))
+    fn commit(&self, commit: OutgoingCommit) -> BoxFuture<'_, Committed> {
+        Box::pin(self.send_commit(commit))
+    }
+
+    fn commit_fate(&self, inode: InodeId, receipt: CommitReceipt) -> BoxFuture<'_, Result<FileFate, FsError>> {
+        Box::pin(async move {
+            let _running = self.changes().of_inode(inode);
+            let fate = self.meta.commit_fate(inode, &receipt.command).await?;
+            if let Some(delegation) = self.delegations().of(inode) {
+                delegation.update_tree(|tree| tree.invalidate_attr(inode));
+            }
+            Ok(receipt.position.fate_in(fate))
+        })
+    }
+
+    fn inherit_commit(&self, id: CommitId) -> Arc<SentCommit> {
+        self.meta.inherit_commit(id)
+    }
+
+    fn session(&self) -> Option<SessionId> {
+        self.meta.session()
     }
 
     fn takes_logged(&self) -> bool {
         self.meta.level() >= FeatureLevel::LOGGED_SEGMENTS
-    }
-
-    fn commit_logged(&self, commit: Commit, object: LoggedObject) -> BoxFuture<'_, Committed> {
-        Box::pin(self.send_commit(OutgoingCommit { commit, object: Some(object) }))
     }
 
     fn logged_bytes(&self, inode: InodeId, part: Extent) -> BoxFuture<'_, Result<LoggedBytes, FsError>> {

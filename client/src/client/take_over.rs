@@ -40,7 +40,9 @@ impl Client {
         Box::pin(async move {
             let files = &self.shared.files;
             let inherited_files = files.inherit(handles).await?;
-            self.shared.locks.inherit()?;
+            let locks = self.shared.locks.inherit()?;
+            // Write-back may commit a file before all others are open again.
+            self.shared.locks.fence_files(&locks);
             let redelivery = self.namespace.delegations().begin_redelivery().await?;
 
             let changes = self.meta().resume_session().await;
@@ -56,6 +58,7 @@ impl Client {
                 }
             }
             files.reopen(inherited_files).await?;
+            self.shared.locks.fence_files(&locks);
             Ok(requests)
         })
     }

@@ -5,13 +5,14 @@
 //!
 //! Invariants:
 //! - Bytes are stored before they are committed, unless they travel with their commit.
-//! - One inode has at most one commit in progress.
+//! - One inode has at most one commit in progress, and only its shard says whether it was applied.
 //! - Every failure is reported, but an outage only to the calls that wait for it. A loss of bytes
 //!   is reported by every later call (`losses.rs`).
 //! - Committing a clean file costs nothing.
 
 pub(super) mod inline_mover;
 pub(super) mod packer;
+mod unanswered;
 pub(super) mod writeback;
 
 use std::sync::Arc;
@@ -19,11 +20,12 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures::stream::{self, StreamExt};
+use pando_metaclient::sent_commit::needs_ended_session;
 use pando_metrics::Wait;
-use pando_types::command::{AttrChange, Commit, CommitContent, FileCommit};
+use pando_types::command::CommitContent;
 use pando_types::limits::{EXTENTS_PER_COMMIT_MAX, PACKED_FILE_BYTES_MAX};
-use pando_types::request::Content;
-use pando_types::{Errno, FsError, InodeId};
+use pando_types::{Errno, ErrorKind, FsError, InodeId};
+use tokio::sync::OwnedSemaphorePermit;
 
 use crate::detached::detached;
 use crate::file::Files;
@@ -32,6 +34,7 @@ use crate::file::handle::HandleId;
 use crate::file::losses::lost_bytes;
 use crate::file::open_file::OpenFile;
 use crate::file::open_table::AfterClose;
+use crate::file::receipt::{CommitSender, FileFate};
 use crate::file::state::sealed::{BlockStatus, SealedBlock};
 use crate::file::state::{CommitScope, FileState, PreparedCommit};
 
@@ -42,10 +45,6 @@ const COMMITS_PARALLEL_MAX: usize = 64;
 const RETRY_PAUSE_MIN: Duration = Duration::from_secs(1);
 /// The longest pause between attempts to commit a closed file.
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(60);
-
-/// How many bytes are searched for the content of a commit in doubt. Other clients may have
-/// appended before it.
-const DOUBTFUL_BYTES_MAX: u64 = 1 << 20;
 
 /// The limit of attempts to commit a small file that other clients change concurrently.
 const ATTEMPTS_MAX: u32 = 64;
@@ -104,10 +103,20 @@ impl Files {
             return false;
         }
         let Ok(permit) = self.closed.clone().try_acquire_owned() else { return false };
+        self.commit_after_close(file, Some(permit))
+    }
+
+    /// Keeps a file open until its changes are committed or lost. Returns false if it is not open.
+    pub(super) fn commit_after_close(
+        self: &Arc<Self>,
+        file: &Arc<OpenFile>,
+        permit: Option<OwnedSemaphorePermit>,
+    ) -> bool {
+        let inode = file.inode;
         if !self.table.begin_close(inode) {
             return false;
         }
-        file.with(|state| state.is_closed_early = true);
+        file.with(|state| state.is_closed_early = !state.is_abandoned());
         let (files, file) = (Arc::downgrade(self), file.clone());
         self.workers.supervisor().spawn("commit-after-close", async move {
             let _permit = permit;
@@ -233,7 +242,8 @@ impl Files {
             let (mut releases, mut refusal) = (Some(files.orphan_releases()), Ok(()));
             while attempt < ATTEMPTS_MAX {
                 let inline_max = files.inline_mover.inline_max(file.inode);
-                files.resolve_unknown_commit(&file).await?;
+                files.settle_commit(&file).await?;
+                files.check_fence(&file)?;
                 if attempt > 0 || file.with(|state| state.inline_lacks_base(inline_max)) {
                     files.fetch_base(&file).await?;
                 }
@@ -274,41 +284,6 @@ impl Files {
         Ok(())
     }
 
-    /// Finds out whether an earlier commit that got no answer was applied.
-    pub(super) async fn resolve_unknown_commit(&self, file: &OpenFile) -> Result<(), FsError> {
-        let evidence = file.with(|state| state.in_doubt().map(|evidence| (evidence.from, evidence.is_in_bytes())));
-        let Some((from, is_in_bytes)) = evidence else { return Ok(()) };
-        let found = async {
-            // The commit may still be in the log of a leader that had no majority. A read could
-            // come before it. An empty commit comes after it, and makes the shard refuse it later.
-            self.metadata.commit(empty_commit(file.inode)).await?;
-            let page = self.metadata.content(file.inode, from).await?;
-            let bytes = if is_in_bytes { self.committed_bytes(file.inode, &page, from).await? } else { Vec::new() };
-            Ok((page, bytes))
-        };
-        let (page, bytes) = found.await.inspect_err(|error: &FsError| {
-            if matches!(error.errno, Errno::ENOENT | Errno::ESTALE) {
-                file.with(|state| state.mark_lost());
-            }
-            self.server_failed(file, error);
-        })?;
-        if file.with(|state| state.resolve(&page, &bytes)) {
-            file.recovered();
-        }
-        Ok(())
-    }
-
-    /// The committed bytes of a small file from offset `from`. Another client may have moved them
-    /// from the inode to a segment.
-    async fn committed_bytes(&self, inode: InodeId, page: &Content, from: u64) -> Result<Vec<u8>, FsError> {
-        let mut bytes = page.inline.get(from as usize..).unwrap_or_default().to_vec();
-        for extent in page.extents.iter().filter_map(|extent| extent.clip(from, from + DOUBTFUL_BYTES_MAX)) {
-            bytes.resize((extent.offset - from) as usize, 0);
-            bytes.extend_from_slice(&self.read_extent(inode, extent).await?);
-        }
-        Ok(bytes)
-    }
-
     async fn commit_large(
         self: &Arc<Self>,
         file: &Arc<OpenFile>,
@@ -336,13 +311,22 @@ impl Files {
     }
 
     /// Submits a prepared commit and applies its result to the file's state.
-    async fn submit(&self, file: &OpenFile, prepared: PreparedCommit, queue: CommitQueue) -> Result<(), FsError> {
-        let outcome = Wait::SharedCommit.during(self.packer.submit(file.inode, prepared, queue)).await;
+    async fn submit(
+        self: &Arc<Self>,
+        file: &Arc<OpenFile>,
+        prepared: PreparedCommit,
+        queue: CommitQueue,
+    ) -> Result<(), FsError> {
+        let receiver = file.clone();
+        let sender = CommitSender {
+            fence: prepared.fence,
+            take_receipt: Arc::new(move |receipt| receiver.with(|state| state.mark_sent(receipt))),
+        };
+        let outcome = Wait::SharedCommit.during(self.packer.submit(file.inode, prepared, sender, queue)).await;
         self.apply_outcome(file, outcome)
     }
 
-    fn apply_outcome(&self, file: &OpenFile, outcome: CommitOutcome) -> Result<(), FsError> {
-        let is_answered = !matches!(outcome, CommitOutcome::Failed(_));
+    fn apply_outcome(self: &Arc<Self>, file: &OpenFile, outcome: CommitOutcome) -> Result<(), FsError> {
         let error = match outcome {
             CommitOutcome::Applied(AppliedCommit { attr, content, packed }) => {
                 self.chunks.keep_packed(packed);
@@ -372,37 +356,36 @@ impl Files {
                 return Err(FsError::user(Errno::EDQUOT));
             }
             CommitOutcome::Refused(errno) => FsError::user(errno),
-            CommitOutcome::Unstored(error) | CommitOutcome::Failed(error) => error,
+            CommitOutcome::Unstored(error) => error,
+            CommitOutcome::Failed(error) => return Err(self.after_failed_call(file, error)),
         };
-        file.with(|state| match error.errno {
-            // Another client has removed the file.
-            Errno::ENOENT | Errno::ESTALE => state.mark_lost(),
-            _ if is_answered => state.requeue_commit(),
-            _ => state.mark_in_doubt(),
-        });
-        if is_answered {
-            self.failed(file, &error);
-        } else {
-            self.server_failed(file, &error);
-        }
+        file.with(|state| if is_gone(&error) { state.mark_lost() } else { state.requeue_commit() });
+        self.failed(file, &error);
         Err(error)
+    }
+
+    /// Returns EAGAIN if the commit can go on at once.
+    fn after_failed_call(self: &Arc<Self>, file: &OpenFile, error: FsError) -> FsError {
+        match file.with(|state| state.keep_if_unanswered()) {
+            Some(receipt) if receipt.command.known_fate().is_some() => return FsError::user(Errno::EAGAIN),
+            Some(receipt) => self.settle_in_background(file.inode, receipt),
+            // After a reply that makes no sense, the commit must not be repeated.
+            None if is_gone(&error) || error.kind == ErrorKind::Bug => file.with(|state| state.mark_lost()),
+            None => {
+                file.with(|state| state.end_commit(FileFate::NotApplied, self.metadata.session()));
+                if needs_ended_session(&error) {
+                    return FsError::user(Errno::EAGAIN);
+                }
+            }
+        }
+        self.server_failed(file, &error);
+        error
     }
 }
 
-/// A commit that changes nothing.
-fn empty_commit(inode: InodeId) -> Commit {
-    let file = FileCommit {
-        inode,
-        cut: None,
-        punch: Vec::new(),
-        content: CommitContent::Extents(Vec::new()),
-        size: 0,
-        change: AttrChange::default(),
-        changed: None,
-        base: None,
-        moved: false,
-    };
-    Commit { files: vec![file], segments: Vec::new() }
+/// Whether another client has removed the file.
+fn is_gone(error: &FsError) -> bool {
+    matches!(error.errno, Errno::ENOENT | Errno::ESTALE) && error.kind != ErrorKind::Stale
 }
 
 /// Whether the uncommitted bytes fit into a shared segment, and no upload of them has started.

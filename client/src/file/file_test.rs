@@ -611,23 +611,27 @@ async fn unanswered_commit_is_not_reported_as_success() {
         assert_eq!(setup.read_all(handle).await, [1; 9000]);
         assert_eq!(setup.files.fsync(handle).await, Ok(()));
         assert_eq!(setup.read_elsewhere(1).await, [1; 9000]);
-        // These bytes have left memory, so they are copied from their segments.
+        // These bytes have left memory, and are committed in the same segments.
         let data = Random::new(1).bytes(9 * MIB);
         setup.write(handle, 0, &data).await;
         for applied in [false, applied] {
             setup.server.unanswered.lock().unwrap().push(applied);
             assert!(setup.files.fsync(handle).await.is_err());
+            assert!(setup.files.stored_bytes() < 10 * MIB as u64);
         }
         assert!(setup.read_all(handle).await == data);
         assert_eq!(setup.files.fsync(handle).await, Ok(()));
         assert!(setup.read_elsewhere(1).await == data);
-        // Without their segments they are lost, and calls fail until the file is emptied.
+        // The servers delete those of an ended session. Calls then fail until the file is emptied.
         setup.write(handle, 0, &[2; 5 * MIB]).await;
-        setup.server.unanswered.lock().unwrap().push(applied);
+        setup.server.unanswered.lock().unwrap().push(false);
         assert!(setup.files.fsync(handle).await.is_err());
+        setup.server.has_expired.store(true, Ordering::Relaxed);
+        setup.server.hides_fates.store(true, Ordering::Relaxed);
         for listed in setup.store.list().collect::<Vec<_>>().await {
             setup.store.delete(listed.unwrap().0).await.unwrap();
         }
+        setup.server.hides_fates.store(false, Ordering::Relaxed);
         assert!(setup.files.fsync(handle).await.is_err());
         assert!(setup.files.write(handle, 0, b"x", false).await.is_err());
         let set = setup.files.set_pending(InodeId(1), &AttrChange::default(), Some(0), Some(handle)).await;
@@ -683,9 +687,12 @@ async fn file_with_lost_bytes_defers_no_attribute_change() {
     setup.write(handle, 0, &[2; 5 * MIB]).await;
     setup.server.unanswered.lock().unwrap().push(false);
     assert!(setup.files.fsync(handle).await.is_err());
+    setup.server.has_expired.store(true, Ordering::Relaxed);
+    setup.server.hides_fates.store(true, Ordering::Relaxed);
     for listed in setup.store.list().collect::<Vec<_>>().await {
         setup.store.delete(listed.unwrap().0).await.unwrap();
     }
+    setup.server.hides_fates.store(false, Ordering::Relaxed);
     assert!(setup.files.fsync(handle).await.is_err());
     let mode = AttrChange { mode: Some(0o600), ..AttrChange::default() };
     assert_eq!(setup.files.set_pending(InodeId(1), &mode, None, None).await, Ok(None));

@@ -31,11 +31,42 @@ async fn dropped_truncation_is_a_loss_and_a_file_without_a_name_has_none() {
     setup.write(handle, 0, &[1; 9000]).await;
     setup.close(handle).await.unwrap();
     let handle = setup.open(1, OpenMode { truncate: true, ..READ_WRITE }).await;
-    setup.server.unanswered.lock().unwrap().push(false);
+    setup.server.is_down.store(true, Ordering::Relaxed);
     assert!(setup.close(handle).await.is_err());
     assert!(setup.files.refuse_lost(InodeId(1)).await.is_err());
     let handle = setup.open(1, READ).await;
     setup.files.lost_name(InodeId(1), true);
     setup.close(handle).await.unwrap();
     assert!(setup.files.losses.is_empty());
+}
+
+#[tokio::test]
+async fn unknown_outcome_is_a_loss_even_if_the_commit_was_applied() {
+    let setup = setup(64 * MIB).await;
+    let handle = setup.create(1).await;
+    setup.write(handle, 0, b"first").await;
+    setup.server.unanswered.lock().unwrap().push(true);
+    assert!(setup.files.fsync(handle).await.is_err());
+    setup.server.fates.lock().unwrap().clear();
+    setup.write(handle, 5, b"second").await;
+    assert!(setup.close(handle).await.is_err());
+    assert!(setup.files.refuse_lost(InodeId(1)).await.is_err());
+}
+
+#[tokio::test]
+async fn unanswered_commit_ends_without_a_call_and_is_not_repeated_after_a_failed_close() {
+    for (is_closed, is_applied) in [(false, false), (true, false), (true, true)] {
+        let setup = setup(64 * MIB).await;
+        let handle = setup.create(1).await;
+        setup.write(handle, 0, b"data").await;
+        setup.server.unanswered.lock().unwrap().push(is_applied);
+        assert!(setup.files.flush(handle).await.is_err());
+        if is_closed {
+            setup.files.release(handle).await;
+        }
+        eventually("the commit ends", async || !setup.files.is_ahead(InodeId(1))).await;
+        let is_lost = is_closed && !is_applied;
+        assert_eq!(setup.server.inline_of(InodeId(1)).is_empty(), is_lost);
+        assert_eq!(setup.files.refuse_lost(InodeId(1)).await.is_err(), is_lost);
+    }
 }

@@ -2,12 +2,17 @@
 //!
 //! Not here: names and directories.
 
+use std::sync::Arc;
+
 use futures::future::BoxFuture;
+use pando_metaclient::sent_commit::{CommitId, SentCommit};
 use pando_tasks::Supervisor;
 use pando_types::command::{Commit, LoggedObject};
 use pando_types::foreign::ForeignObject;
 use pando_types::request::{BandwidthGrant, Content, LoggedBytes, TakeBandwidth};
 use pando_types::{Attr, Errno, Extent, FsError, InodeId, ProjectId, SegmentId, SessionId, ShardId};
+
+use crate::file::receipt::{CommitReceipt, CommitSenders, FileFate};
 
 /// The answers of a commit, one per file.
 pub(crate) type Committed = Result<Vec<Result<Attr, Errno>>, FsError>;
@@ -16,6 +21,7 @@ pub(crate) type Committed = Result<Vec<Result<Attr, Errno>>, FsError>;
 pub(crate) struct OutgoingCommit {
     pub(crate) commit: Commit,
     pub(crate) object: Option<LoggedObject>,
+    pub(crate) senders: CommitSenders,
 }
 
 impl OutgoingCommit {
@@ -34,18 +40,22 @@ pub(crate) trait Metadata: Send + Sync + 'static {
     fn content_for_open(&self, inode: InodeId) -> BoxFuture<'_, Result<Content, FsError>> {
         self.content(inode, 0)
     }
-    /// Adds stored bytes to files of one shard. After an error, the commit may or may not be
-    /// applied.
-    fn commit(&self, commit: Commit) -> BoxFuture<'_, Committed>;
+    /// Adds stored bytes to files of one shard. After an error, a receipt says whether the commit
+    /// may be applied. EBUSY if the log does not take the object, which must then go to the store.
+    fn commit(&self, commit: OutgoingCommit) -> BoxFuture<'_, Committed>;
+    /// Asks what has become of a file's commit that got no answer.
+    fn commit_fate(&self, inode: InodeId, receipt: CommitReceipt) -> BoxFuture<'_, Result<FileFate, FsError>>;
+    /// Takes over a commit that the predecessor has sent.
+    fn inherit_commit(&self, id: CommitId) -> Arc<SentCommit> {
+        Arc::new(SentCommit::unanswered(id))
+    }
+    /// The session, unless it is known to have ended.
+    fn session(&self) -> Option<SessionId>;
     /// Whether the servers take segments through their log.
     fn takes_logged(&self) -> bool {
         false
     }
-    /// Like [`Self::commit`], with the object of the only segment. EBUSY if nothing was applied and
-    /// the bytes must go to the store.
-    fn commit_logged(&self, _commit: Commit, _object: LoggedObject) -> BoxFuture<'_, Committed> {
-        Box::pin(async { Err(FsError::user(Errno::EBUSY)) })
-    }
+
     /// A part of an extent whose segment came through the log.
     fn logged_bytes(&self, _inode: InodeId, _part: Extent) -> BoxFuture<'_, Result<LoggedBytes, FsError>> {
         Box::pin(async { Ok(LoggedBytes::Stored) })

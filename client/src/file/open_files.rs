@@ -232,10 +232,23 @@ impl Files {
                 file
             }
         };
+        if mode.write {
+            self.prepare_for_writer(&file).await?;
+        }
         if mode.truncate {
             self.empty(&file, mode.kill_privileges);
         }
         Ok(self.opened(guard, file, mode))
+    }
+
+    /// Drops changes that are abandoned or have lost their lock, before new ones can join them.
+    async fn prepare_for_writer(&self, file: &OpenFile) -> Result<(), FsError> {
+        if file.with(|state| state.is_abandoned()) {
+            let _commit_lock = file.committing.lock().await;
+            self.settle_commit(file).await?;
+        }
+        self.check_fence(file).ok();
+        Ok(())
     }
 
     /// Makes the latest commits of other clients visible in an open file.
@@ -309,6 +322,10 @@ impl Files {
             // The failure is logged. There is no handle left to report it to.
             let _ = Box::pin(self.commit(&file)).await;
         }
+        // Before the shard's answer, nobody knows which of the changes the file lacks.
+        if file.is_failing() && self.table.if_last_open(inode, || file.with(FileState::abandon)) {
+            self.commit_after_close(&file, None);
+        }
         if !file.is_clean() {
             self.kernel_versions.remove(&inode);
         }
@@ -379,7 +396,9 @@ impl Files {
         let (source, target) = (from.file.inode, to.file.inode);
         // A copy of an imported file must outlive the original bucket.
         let is_shareable = from.mode.read && !from.file.is_imported.load(Ordering::Acquire);
-        let is_allowed = is_shareable && to.mode.write && !to.mode.append && to.file.is_clean();
+        // A clone is no commit, so no fence would stop it.
+        let is_unfenced = to.file.with(|state| state.fence().is_none() && state.check_not_fenced(to.id).is_ok());
+        let is_allowed = is_shareable && is_unfenced && to.mode.write && !to.mode.append && to.file.is_clean();
         (is_allowed && source != target && source.slot() == target.slot()).then_some((source, target))
     }
 

@@ -122,6 +122,12 @@ impl OpenTable {
         entries.open.get(&inode)?.file.as_deref().map(act)
     }
 
+    /// Returns the result of `act` if the inode has one open, to which none is added meanwhile.
+    pub(crate) fn if_last_open(&self, inode: InodeId, act: impl FnOnce() -> bool) -> bool {
+        let entries = self.lock();
+        entries.open.get(&inode).is_some_and(|entry| entry.opens == 1) && act()
+    }
+
     pub(crate) fn find(&self, inode: InodeId) -> Option<Arc<OpenFile>> {
         self.lock().open.get(&inode).and_then(|e| e.file.clone())
     }

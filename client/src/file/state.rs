@@ -16,7 +16,7 @@ mod appended;
 mod commit;
 mod content;
 pub(super) mod dirty;
-mod in_doubt;
+pub(super) mod fence;
 mod lost;
 pub(super) mod pending;
 pub(super) mod quota;
@@ -32,12 +32,14 @@ use pando_types::request::Content;
 use pando_types::{Attr, Extent, InodeId, SegmentId, Timestamp};
 use tokio::sync::mpsc;
 
+use crate::file::handle::HandleId;
 use crate::file::losses::Losses;
+use crate::file::receipt::CommitReceipt;
 use crate::file::state::appended::UnfinishedAppend;
 pub(crate) use crate::file::state::commit::{CommitScope, PreparedCommit};
 use crate::file::state::content::{CommittedRange, ContentMap};
 use crate::file::state::dirty::{DirtyMap, PAGE_BYTES, block_of};
-use crate::file::state::in_doubt::CommitEvidence;
+use crate::file::state::fence::LockFence;
 use crate::file::state::pending::PendingChange;
 use crate::file::state::sealed::{BlockPiece, SealedBlock, SealedMap};
 use crate::memory::budget::{Budget, MemoryGrant};
@@ -74,8 +76,15 @@ struct ActiveCommit {
     pending: PendingChange,
     /// The sequence number of the last block in the commit.
     sequence: u64,
-    /// Set if the commit got no answer: the data to look for to learn whether it was applied.
-    evidence: Option<CommitEvidence>,
+    phase: CommitPhase,
+}
+
+enum CommitPhase {
+    /// It waits for its batch or for an upload.
+    Prepared,
+    Sent(CommitReceipt),
+    /// Its call has ended without a reply. Only its shard can end it (`commit/unanswered.rs`).
+    Unanswered(CommitReceipt),
 }
 
 /// The content and attributes of an open file as this client sees them.
@@ -93,6 +102,11 @@ pub(crate) struct FileState {
     unfinished: Option<UnfinishedAppend>,
     /// Set after a quota has refused changes, until the writer starts anew.
     refusal: Option<quota::Refusal>,
+    /// See [`FileState::abandon`].
+    is_abandoned: bool,
+    fence: Option<LockFence>,
+    /// The handles up to this one were open under a lock that is lost, and must not write.
+    last_fenced_handle: Option<HandleId>,
     sequence: u64,
     unused: Option<mpsc::Sender<SegmentId>>,
     /// When the oldest and newest uncommitted changes were made.
@@ -132,6 +146,9 @@ impl FileState {
             deferred: None,
             unfinished: None,
             refusal: None,
+            is_abandoned: false,
+            fence: None,
+            last_fenced_handle: None,
             sequence: 0,
             unused,
             changed: None,
@@ -235,7 +252,7 @@ impl FileState {
     /// Whether a newer version was seen during the commit in progress. Until that ends, the size
     /// and the content map may be of different versions, and a read could find false holes.
     pub(crate) fn is_behind(&self) -> bool {
-        self.deferred.is_some() && self.active.is_some() && self.in_doubt().is_none()
+        self.deferred.is_some() && self.active.is_some()
     }
 
     fn observe_deferred(&mut self) {
@@ -285,8 +302,8 @@ impl FileState {
         }
         self.dirty.remove(size, u64::MAX);
         self.sealed.remove(size, u64::MAX);
-        // The old size is unknown while a commit is in doubt.
-        let old = if self.in_doubt().is_some() { u64::MAX } else { self.size() };
+        // The old size is unknown while a commit has no answer.
+        let old = if self.unanswered().is_some() { u64::MAX } else { self.size() };
         self.pending.truncate(size, old, now, kill_privileges);
     }
 

@@ -19,8 +19,9 @@ use crate::file::Files;
 use crate::file::handle::{FileHandle, HandleId, OpenMode};
 use crate::file::losses::{CommittedState, Loss, lost_bytes};
 use crate::file::open_file::{OpenFile, UncommittedFile};
+use crate::file::receipt::{CommitReceipt, FileFate};
 use crate::file::state::sealed::BlockStatus;
-use crate::file::state::uncommitted::{UncommittedKind, UncommittedSummary};
+use crate::file::state::uncommitted::{SavedReceipt, UncommittedKind, UncommittedSummary};
 use crate::range_set::RangeSet;
 
 /// The files that are opened again at once, well below a connection's limit of requests.
@@ -45,6 +46,8 @@ pub(crate) struct InheritedFile {
     handles: Vec<InheritedHandle>,
     /// The changes that were not handed over.
     missing: Option<UncommittedSummary>,
+    /// The commit that has some or all of them.
+    receipt: Option<CommitReceipt>,
     last_refused_handle: Option<HandleId>,
 }
 
@@ -94,9 +97,14 @@ impl Files {
                 files.entry(handle.inode).or_default().handles.push(handle);
             }
         }
+        let mut commands = HashMap::new();
         for (UncommittedFile { inode, summary, stored }, record) in self.mount_state.inherit()? {
             let inherited = files.entry(inode).or_default();
             inherited.last_refused_handle = summary.last_refused_handle;
+            if let Some(SavedReceipt { id, position, .. }) = summary.receipt() {
+                let command = commands.entry(id.op).or_insert_with(|| self.metadata.inherit_commit(id));
+                inherited.receipt = Some(CommitReceipt { command: command.clone(), position });
+            }
             match stored {
                 Some(stored) if !inherited.handles.is_empty() => {
                     let (file, _) = self.table.file(inode, || self.new_file(stored.attr.clone(), false));
@@ -120,6 +128,11 @@ impl Files {
     }
 
     async fn reopen_file(&self, inode: InodeId, mut inherited: InheritedFile) -> Result<(), FsError> {
+        if let Some(receipt) = inherited.receipt.clone()
+            && let FileFate::Applied(_) = self.metadata.commit_fate(inode, receipt).await?
+        {
+            inherited.missing.take_if(|missing| missing.receipt().is_some_and(|receipt| receipt.has_all_changes));
+        }
         let page = match self.metadata.content(inode, 0).await {
             Err(error) if error.kind == ErrorKind::User => {
                 tracing::warn!(%inode, %error, "an open file no longer exists");
@@ -128,9 +141,7 @@ impl Files {
             }
             page => page?,
         };
-        inherited
-            .missing
-            .take_if(|missing| missing.changes == UncommittedKind::Nothing || missing.is_committed(&page.attr));
+        inherited.missing.take_if(|missing| missing.changes == UncommittedKind::Nothing);
         // A loss without a directory would stop the rename of every directory.
         let directory = inherited.handles.first().and_then(|handle| handle.directory);
         if let Some(missing) = &mut inherited.missing {
@@ -199,7 +210,9 @@ impl Files {
     /// Uploads the bytes that are written so far. Returns the lock that keeps commits away.
     async fn store_file(self: &Arc<Self>, file: &Arc<OpenFile>) -> Result<OwnedMutexGuard<()>, FsError> {
         let commit_lock = file.committing.clone().lock_owned().await;
-        self.resolve_unknown_commit(file).await?;
+        self.settle_commit(file).await?;
+        // A loss is handed over like any other.
+        self.check_fence(file).ok();
         let blocks = file.with(|state| {
             state.seal_all();
             state.sealed_blocks()

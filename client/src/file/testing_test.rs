@@ -8,16 +8,21 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use futures::future::BoxFuture;
+use pando_metaclient::BootInstant;
+use pando_metaclient::sent_commit::{CommitFate, CommitId, SentCommit};
 use pando_segments::{Store, StoreConfig, StoreFaults, StoreRetryPolicy, Writer, format};
 use pando_tasks::Supervisor;
 use pando_types::command::{Commit, CommitContent, FileCommit, LoggedObject, SetTime};
 use pando_types::limits::{EXTENTS_PER_COMMIT_MAX, FILES_PER_COMMIT_MAX, INLINE_BYTES_MAX};
 use pando_types::request::{Content, LoggedBytes};
-use pando_types::{Attr, Errno, Extent, FileKind, FsError, InodeId, SegmentId, SessionId, ShardId, Timestamp};
+use pando_types::{
+    Attr, Errno, Extent, FileKind, FsError, InodeId, OpId, Reply, SegmentId, SessionId, ShardId, Timestamp,
+};
 
 use crate::file::Files;
 use crate::file::handle::{OpenMode, Opened};
-use crate::file::metadata::{Committed, Metadata};
+use crate::file::metadata::{Committed, Metadata, OutgoingCommit};
+use crate::file::receipt::{CommitReceipt, FileFate};
 
 /// Xorshift: the same seed gives the same test.
 pub(crate) struct Random(u64);
@@ -84,9 +89,17 @@ pub(crate) struct FakeServer {
     pub(crate) released: Mutex<Vec<InodeId>>,
     /// One value for each coming commit that gets no answer: whether the commit is applied anyway.
     pub(crate) unanswered: Mutex<Vec<bool>>,
-    /// The next commit gets no answer, and is applied just before the one after it.
+    /// The next commit gets no answer, and is applied just before its client asks about it.
     pub(crate) lacks_majority: AtomicBool,
-    in_log: Mutex<Option<Commit>>,
+    in_log: Mutex<HashMap<OpId, Commit>>,
+    /// An unanswered commit without an entry has an unknown fate.
+    pub(crate) fates: Mutex<HashMap<OpId, CommitFate>>,
+    /// Questions about unanswered commits fail.
+    pub(crate) hides_fates: AtomicBool,
+    /// Commits fail before they are sent.
+    pub(crate) is_down: AtomicBool,
+    /// The segments so far belong to an ended session.
+    pub(crate) has_expired: AtomicBool,
     /// Extents in one page; 0 is no limit.
     pub(crate) page: AtomicU64,
     /// The registered staging disks.
@@ -269,35 +282,56 @@ impl Metadata for FakeServer {
         })
     }
 
-    fn commit(&self, commit: Commit) -> BoxFuture<'_, Committed> {
+    fn commit(&self, OutgoingCommit { commit, object, senders }: OutgoingCommit) -> BoxFuture<'_, Committed> {
         Box::pin(async move {
+            if self.is_down.load(Ordering::Relaxed) {
+                return Err(FsError::unavailable("no session"));
+            }
+            if let Some(object) = object {
+                if self.is_log_full.load(Ordering::Relaxed) {
+                    return Err(FsError::user(Errno::EBUSY));
+                }
+                self.logged.lock().unwrap().insert(object.segment_in(&commit).unwrap(), object);
+            }
             tokio::task::yield_now().await;
-            self.commits.fetch_add(1, Ordering::Relaxed);
-            let earlier = self.in_log.lock().unwrap().take();
-            earlier.iter().for_each(|earlier| drop(self.apply_all(earlier)));
+            assert!(commit.segments.iter().all(|segment| Some(segment.id.session) == self.session()));
+            let op = OpId { session: self.session().unwrap(), sequence: self.commits.fetch_add(1, Ordering::Relaxed) };
+            let Some(terms) = senders.into_terms() else { return Ok(self.apply_all(&commit)) };
+            let id = CommitId { op, home: commit.files[0].inode, sent: BootInstant::now() };
+            (terms.on_send)(&Arc::new(SentCommit::unanswered(id)));
             if self.lacks_majority.swap(false, Ordering::Relaxed) {
-                *self.in_log.lock().unwrap() = Some(commit);
+                self.in_log.lock().unwrap().insert(op, commit);
                 return Err(FsError::unavailable("no majority"));
             }
-            let unanswered = self.unanswered.lock().unwrap().pop();
-            let results = if unanswered == Some(false) { Vec::new() } else { self.apply_all(&commit) };
-            match unanswered {
-                Some(_) => Err(FsError::unavailable("no answer")),
-                None => Ok(results),
-            }
+            let fate = match self.unanswered.lock().unwrap().pop() {
+                None => return Ok(self.apply_all(&commit)),
+                Some(true) => CommitFate::Answered(Reply::Committed(self.apply_all(&commit))),
+                Some(false) => CommitFate::NotApplied,
+            };
+            self.fates.lock().unwrap().insert(op, fate);
+            Err(FsError::unavailable("no answer"))
         })
+    }
+
+    fn commit_fate(&self, _: InodeId, receipt: CommitReceipt) -> BoxFuture<'_, Result<FileFate, FsError>> {
+        if self.hides_fates.load(Ordering::Relaxed) {
+            return Box::pin(async { Err(FsError::unavailable("no answer")) });
+        }
+        let op = receipt.command.id.op;
+        let mut fates = self.fates.lock().unwrap();
+        if let Some(commit) = self.in_log.lock().unwrap().remove(&op) {
+            fates.insert(op, CommitFate::Answered(Reply::Committed(self.apply_all(&commit))));
+        }
+        let fate = receipt.position.fate_in(fates.get(&op).unwrap_or(&CommitFate::Unknown));
+        Box::pin(async { Ok(fate) })
+    }
+
+    fn session(&self) -> Option<SessionId> {
+        Some(SessionId(if self.has_expired.load(Ordering::Relaxed) { 3 } else { 1 }))
     }
 
     fn takes_logged(&self) -> bool {
         self.takes_logged.load(Ordering::Relaxed)
-    }
-
-    fn commit_logged(&self, commit: Commit, object: LoggedObject) -> BoxFuture<'_, Committed> {
-        if self.is_log_full.load(Ordering::Relaxed) {
-            return Box::pin(async { Err(FsError::user(Errno::EBUSY)) });
-        }
-        self.logged.lock().unwrap().insert(object.segment_in(&commit).unwrap(), object);
-        self.commit(commit)
     }
 
     fn logged_bytes(&self, inode: InodeId, part: Extent) -> BoxFuture<'_, Result<LoggedBytes, FsError>> {
@@ -314,7 +348,7 @@ impl Metadata for FakeServer {
 
     fn segment_id(&self, _: InodeId) -> BoxFuture<'_, Result<SegmentId, FsError>> {
         let sequence = self.sequence.fetch_add(1, Ordering::Relaxed) + 1;
-        Box::pin(async move { Ok(SegmentId { session: SessionId(1), sequence }) })
+        Box::pin(async move { Ok(SegmentId { session: self.session().unwrap(), sequence }) })
     }
 
     fn stage(&self, session: SessionId, location: String, is_stored: bool) -> BoxFuture<'_, Result<(), FsError>> {
@@ -338,7 +372,9 @@ impl Metadata for FakeServer {
 
 /// Applies a commit, for fakes that wrap this server.
 pub(crate) async fn commit(server: &FakeServer, commit: Commit) -> Committed {
-    Metadata::commit(server, commit).await
+    tokio::task::yield_now().await;
+    server.commits.fetch_add(1, Ordering::Relaxed);
+    Ok(server.apply_all(&commit))
 }
 
 /// A page of a content map, for fakes that wrap this server.

@@ -166,6 +166,7 @@ impl Files {
             if state.lost {
                 return Err(handle.file.last_failure());
             }
+            state.check_not_fenced(handle.id)?;
             if !append && state.continues_refused(handle.id, part.offset) {
                 return Err(exceeded());
             }

@@ -22,7 +22,7 @@ struct LockProcess {
 }
 
 const SCRIPT: &str = "
-import fcntl, errno, struct, sys
+import fcntl, errno, os, struct, sys
 f = open(sys.argv[1], 'r+b')
 EX, SH, UN, NB = fcntl.LOCK_EX, fcntl.LOCK_SH, fcntl.LOCK_UN, fcntl.LOCK_NB
 def flock(how): fcntl.flock(f, how)
@@ -244,6 +244,25 @@ fn locks_of_a_killed_mount_end_with_its_session() {
     let begun = Instant::now();
     b.assert_result("lockf(EX, 0, 1)", "None");
     assert!(begun.elapsed() < Duration::from_secs(45), "{:?}", begun.elapsed());
+}
+
+#[test]
+fn paused_mount_does_not_write_under_the_lock_that_it_has_lost() {
+    needs::pando();
+    let setup = SingleServer::start_with_short_times(2);
+    let paths = [0, 1].map(|mount| setup.mount(mount).join("state"));
+    std::fs::write(&paths[0], "100").unwrap();
+    let [mut former, mut next] = paths.each_ref().map(|path| LockProcess::open(path));
+    former.assert_result("flock(EX) or os.pwrite(f.fileno(), b'101', 0)", "3");
+    setup.signal_mount(0, libc::SIGSTOP);
+    next.assert_result("flock(EX) or os.pwrite(f.fileno(), b'900', 0)", "3");
+    next.assert_result("os.fsync(f)", "None");
+    setup.signal_mount(0, libc::SIGCONT);
+    former.assert_result("os.fsync(f)", "EIO");
+    former.assert_result("os.pwrite(f.fileno(), b'102', 0)", "EIO");
+    for path in paths {
+        assert_eq!(std::fs::read(path).unwrap(), b"900");
+    }
 }
 
 /// Increments a counter without sync or close: the unlock alone must make the write visible.

@@ -28,7 +28,8 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
 use crate::detached::detached;
-use crate::file::metadata::Metadata;
+use crate::file::metadata::{Metadata, OutgoingCommit};
+use crate::file::receipt::{CommitSender, CommitSenders};
 use crate::file::segments::Segments;
 use crate::file::state::PreparedCommit;
 use crate::file::state::sealed::{SealedBlock, SegmentLocation};
@@ -66,7 +67,7 @@ pub(crate) enum CommitOutcome {
     Refused(Errno),
     /// Not committed: its bytes could not be stored.
     Unstored(FsError),
-    /// The request failed. The commit may or may not be applied.
+    /// The request failed. The file's receipt says whether the commit may be applied.
     Failed(FsError),
 }
 
@@ -82,6 +83,8 @@ pub(crate) struct AppliedCommit {
 struct Item {
     inode: InodeId,
     prepared: PreparedCommit,
+    /// `None` for a move, which changes no content.
+    sender: Option<CommitSender>,
     outcome: oneshot::Sender<CommitOutcome>,
 }
 
@@ -120,6 +123,7 @@ impl Packer {
         self: &Arc<Self>,
         inode: InodeId,
         prepared: PreparedCommit,
+        sender: CommitSender,
         kind: CommitQueue,
     ) -> CommitOutcome {
         let kind = match kind {
@@ -128,7 +132,7 @@ impl Packer {
             }
             other => other,
         };
-        let outcome = self.enqueue(inode, prepared, kind);
+        let outcome = self.enqueue(inode, prepared, Some(sender), kind);
         if let Some(batch) = self.start_batch((inode.slot(), kind)) {
             // The batch may hold other files, so it must finish even if this caller is cancelled.
             detached(&self.metadata.supervisor(), "commit-batch", batch).await;
@@ -143,7 +147,7 @@ impl Packer {
         kind: CommitQueue,
     ) -> Vec<CommitOutcome> {
         let slots: BTreeSet<_> = files.iter().map(|(inode, _)| inode.slot()).collect();
-        let outcomes: Vec<_> = files.into_iter().map(|(inode, file)| self.enqueue(inode, file, kind)).collect();
+        let outcomes: Vec<_> = files.into_iter().map(|(inode, file)| self.enqueue(inode, file, None, kind)).collect();
         slots.into_iter().for_each(|slot| self.spawn_batch((slot, kind)));
         futures::future::join_all(outcomes).await
     }
@@ -152,10 +156,11 @@ impl Packer {
         &self,
         inode: InodeId,
         prepared: PreparedCommit,
+        sender: Option<CommitSender>,
         kind: CommitQueue,
     ) -> impl Future<Output = CommitOutcome> + use<> {
-        let (sender, outcome) = oneshot::channel();
-        let item = Item { inode, prepared, outcome: sender };
+        let (report, outcome) = oneshot::channel();
+        let item = Item { inode, prepared, sender, outcome: report };
         self.lock().entry((inode.slot(), kind)).or_default().waiting.push_back(item);
         async { outcome.await.unwrap_or_else(|_| CommitOutcome::Failed(FsError::bug("a commit was dropped"))) }
     }
@@ -260,9 +265,13 @@ impl Packer {
     ) -> Vec<(Item, BlockLocations)> {
         let mut commit = Commit { files: Vec::new(), segments: Vec::new() };
         let mut sent = Vec::new();
+        let mut senders = CommitSenders::default();
         for (item, packed) in stored {
             match file_commit(&item, &packed) {
                 Some((file, segments)) => {
+                    if let Some(sender) = &item.sender {
+                        senders.add_file(sent.len(), sender.clone());
+                    }
                     commit.files.push(file);
                     commit.segments.extend(segments);
                     sent.push((item, packed));
@@ -274,12 +283,10 @@ impl Packer {
         commit.segments.dedup_by_key(|s| s.id);
         let contents: Vec<_> = commit.files.iter().map(|f| f.content.clone()).collect();
         let is_logged = object.is_some();
-        let result = match object {
-            _ if sent.is_empty() => return Vec::new(),
-            Some(object) => self.metadata.commit_logged(commit, object).await,
-            None => self.metadata.commit(commit).await,
-        };
-        match result {
+        if sent.is_empty() {
+            return Vec::new();
+        }
+        match self.metadata.commit(OutgoingCommit { commit, object, senders }).await {
             Err(error) if is_logged && error == FsError::user(Errno::EBUSY) => return sent,
             Ok(results) if results.len() == sent.len() => {
                 for (((item, packed), content), result) in sent.into_iter().zip(contents).zip(results) {
@@ -301,13 +308,7 @@ impl Packer {
                 refused.into_iter().for_each(|((item, _), _)| item.finish(CommitOutcome::Refused(Errno::ENOSPC)));
                 return rest.into_iter().map(|(one, _)| one).collect();
             }
-            Err(error) => sent.into_iter().for_each(|(item, packed)| {
-                // The extents of a logged segment move at once, so its bytes are the evidence.
-                if !is_logged {
-                    packed.iter().for_each(|(block, location)| block.mark_in_doubt(location.segment));
-                }
-                item.finish(CommitOutcome::Failed(error.clone()));
-            }),
+            Err(error) => sent.into_iter().for_each(|(item, _)| item.finish(CommitOutcome::Failed(error.clone()))),
         }
         Vec::new()
     }
@@ -361,13 +362,8 @@ fn is_large(waiting: &VecDeque<Item>) -> bool {
     waiting.iter().map(Item::data_bytes).sum::<usize>() >= LARGE_BATCH_BYTES
 }
 
-/// Whether the bytes of a commit are few, and can be searched for if it gets no answer. That search
-/// includes the holes after a truncation.
 fn fits_into_log(prepared: &PreparedCommit) -> bool {
-    let bytes: u64 = prepared.blocks.iter().map(|block| block.length).sum();
-    let end = prepared.pieces.last().map_or(0, |piece| piece.offset + piece.length);
-    let searched = prepared.commit.cut.map_or(0, |cut| end.saturating_sub(cut));
-    bytes.max(searched) <= LOGGED_DATA_BYTES_MAX as u64
+    prepared.blocks.iter().map(|block| block.length).sum::<u64>() <= LOGGED_DATA_BYTES_MAX as u64
 }
 
 /// Builds the segment of a batch. Returns its object, and the locations of each item's blocks.

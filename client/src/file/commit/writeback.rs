@@ -45,16 +45,6 @@ impl Files {
     fn retry_failed_blocks(self: &Arc<Self>) {
         if self.budget.is_short() {
             for file in self.table.uncommitted() {
-                if !file.is_committing() && file.with(|state| state.in_doubt().is_some()) {
-                    // After the commit is resolved, its blocks are either committed or free to be
-                    // uploaded.
-                    let (files, file) = (self.clone(), file.clone());
-                    self.workers.supervisor().spawn("commit-in-doubt", async move {
-                        let _commit_lock = file.committing.lock().await;
-                        files.resolve_unknown_commit(&file).await
-                    });
-                    continue;
-                }
                 let mut blocks = file.with(|state| state.sealed_blocks());
                 let is_failing = file.is_failing() && !file.is_committing();
                 blocks.retain(|block| match block.status() {

@@ -2,12 +2,13 @@
 
 use futures::future::{BoxFuture, pending};
 use pando_tasks::Supervisor;
-use pando_types::command::Commit;
 use pando_types::request::Content;
 use pando_types::{FsError, InodeId, SegmentId, ShardId};
 
 use super::*;
 use crate::file::Committed;
+use crate::file::metadata::OutgoingCommit;
+use crate::file::receipt::{CommitReceipt, FileFate};
 
 const MB: u64 = 1_000_000;
 
@@ -46,7 +47,15 @@ impl Metadata for Server {
         unreachable!()
     }
 
-    fn commit(&self, _: Commit) -> BoxFuture<'_, Committed> {
+    fn commit(&self, _: OutgoingCommit) -> BoxFuture<'_, Committed> {
+        unreachable!()
+    }
+
+    fn commit_fate(&self, _: InodeId, _: CommitReceipt) -> BoxFuture<'_, Result<FileFate, FsError>> {
+        unreachable!()
+    }
+
+    fn session(&self) -> Option<pando_types::SessionId> {
         unreachable!()
     }
 

@@ -1,7 +1,6 @@
 //! Reads extents whose segments came through the log. The shard has their bytes until it has moved
 //! them to the store.
 
-use bytes::Bytes;
 use pando_types::request::LoggedBytes;
 use pando_types::{Extent, FsError, InodeId};
 
@@ -18,17 +17,6 @@ impl Files {
                 Err(FsError::bug("the metadata server answered with another range of the file"))
             }
             answer => Ok(answer),
-        }
-    }
-
-    /// The bytes of an extent, without caches and limits.
-    pub(in crate::file) async fn read_extent(&self, inode: InodeId, part: Extent) -> Result<Bytes, FsError> {
-        match self.read_logged(inode, part).await? {
-            LoggedBytes::Found(bytes) => Ok(bytes),
-            LoggedBytes::Moved => Err(FsError::unavailable("the bytes of the file have moved while they were read")),
-            LoggedBytes::Stored => {
-                Ok(self.segments.read(part.segment, part.segment_offset..part.segment_offset + part.length).await?)
-            }
         }
     }
 }

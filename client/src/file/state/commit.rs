@@ -1,6 +1,6 @@
 //! Prepares a commit from a file's state, and applies its result.
 //!
-//! Not here: sending the commit (`file/commit.rs`), commits without an answer (`in_doubt.rs`).
+//! Not here: sending the commit (`file/commit.rs`).
 //!
 //! Invariant: a prepared commit ends as applied, requeued or lost before the next one is prepared.
 
@@ -8,12 +8,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use pando_types::command::{CommitContent, FileCommit};
-use pando_types::{Attr, FileRange};
+use pando_types::{Attr, FileRange, SessionId};
 
+use crate::file::receipt::{CommitReceipt, FileFate};
 use crate::file::state::content::CommittedRange;
 use crate::file::state::pending::PendingChange;
 use crate::file::state::sealed::{BlockPiece, BlockStatus, SealedBlock};
-use crate::file::state::{ActiveCommit, ByteSource, FileState};
+use crate::file::state::{ActiveCommit, ByteSource, CommitPhase, FileState};
 
 /// How much of a file's changes a commit should hold.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,6 +39,8 @@ pub(crate) struct PreparedCommit {
     pub(crate) pieces: Vec<BlockPiece>,
     /// The blocks of the pieces.
     pub(crate) blocks: Vec<Arc<SealedBlock>>,
+    /// See [`FileState::fence`].
+    pub(crate) fence: Option<SessionId>,
 }
 
 impl FileState {
@@ -100,7 +103,7 @@ impl FileState {
 
     /// Starts a commit. Returns `None` if there is nothing to commit.
     pub(crate) fn prepare_commit(&mut self, scope: &CommitScope, inline: Option<Vec<u8>>) -> Option<PreparedCommit> {
-        debug_assert!(self.active.is_none(), "a commit ends before the next one is prepared");
+        assert!(self.active.is_none(), "a commit ends before the next one is prepared");
         let sequence = self.last_that_fits(scope);
         let pieces: Vec<_> = self.sealed.iter().filter(|p| p.block.sequence <= sequence).cloned().collect();
         let blocks: Vec<_> = self.sealed.blocks().into_iter().filter(|b| b.sequence <= sequence).collect();
@@ -115,11 +118,10 @@ impl FileState {
         }
         debug_assert!(!self.lost || pieces.is_empty(), "a file that has lost bytes commits none");
         debug_assert!(pieces.is_sorted_by(|a, b| a.offset + a.length <= b.offset), "pieces do not overlap");
-        blocks.iter().for_each(|block| block.clear_doubt());
         pending.content |= !pieces.is_empty();
         let commit = self.file_commit(&pending, inline);
-        self.active = Some(ActiveCommit { pending, sequence, evidence: None });
-        Some(PreparedCommit { commit, pieces, blocks })
+        self.active = Some(ActiveCommit { pending, sequence, phase: CommitPhase::Prepared });
+        Some(PreparedCommit { commit, pieces, blocks, fence: self.fence() })
     }
 
     /// The sequence number of the last block that fits into the commit. The first block always
@@ -165,6 +167,51 @@ impl FileState {
         }
     }
 
+    /// Records the id under which the active commit leaves, unless a loss has ended it.
+    pub(crate) fn mark_sent(&mut self, receipt: CommitReceipt) {
+        if let Some(active) = &mut self.active {
+            assert!(!matches!(active.phase, CommitPhase::Unanswered(_)), "an unanswered commit gets no second id");
+            active.phase = CommitPhase::Sent(receipt);
+        }
+    }
+
+    /// After a failed call: keeps the active commit and returns its receipt, if it may be applied.
+    pub(crate) fn keep_if_unanswered(&mut self) -> Option<CommitReceipt> {
+        let active = self.active.as_mut()?;
+        if let CommitPhase::Sent(receipt) = &active.phase
+            && receipt.command.was_unanswered()
+        {
+            active.phase = CommitPhase::Unanswered(receipt.clone());
+        }
+        self.unanswered().cloned()
+    }
+
+    pub(crate) fn unanswered(&self) -> Option<&CommitReceipt> {
+        match &self.active.as_ref()?.phase {
+            CommitPhase::Unanswered(receipt) => Some(receipt),
+            CommitPhase::Prepared | CommitPhase::Sent(_) => None,
+        }
+    }
+
+    /// Ends the active commit, unless a loss has done so. `live` is the client's session.
+    pub(crate) fn end_commit(&mut self, fate: FileFate, live: Option<SessionId>) {
+        match fate {
+            FileFate::Applied(attr) => {
+                let Some(active) = self.active.take() else { return };
+                self.content.forget(attr.version);
+                self.finish(&active, attr);
+            }
+            FileFate::NotApplied => {
+                self.requeue().iter().for_each(|block| block.mark_commit_void(live));
+                self.observe_deferred();
+            }
+            FileFate::Refused => self.requeue_commit(),
+            // The file has been emptied since, so its content does not depend on the outcome.
+            FileFate::Unknown if self.pending.cut == Some(0) => self.requeue_commit(),
+            FileFate::Unknown => self.mark_lost(),
+        }
+    }
+
     /// Records that the server has applied the active commit.
     pub(crate) fn apply_commit(&mut self, attr: Attr, content: &CommitContent) {
         let Some(active) = self.active.take() else { return };
@@ -182,11 +229,12 @@ impl FileState {
         self.finish(&active, attr);
     }
 
-    pub(super) fn finish(&mut self, active: &ActiveCommit, attr: Attr) {
+    fn finish(&mut self, active: &ActiveCommit, attr: Attr) {
         self.sealed.remove_blocks(active.sequence);
         self.losses.note_commit(&attr);
         self.set_committed(&active.pending, attr);
         self.is_closed_early &= !self.is_clean();
+        self.drop_unneeded_fence();
         self.observe_deferred();
         // Count the age of the remaining changes from the latest change.
         self.changed = self.changed.filter(|_| !self.is_clean()).map(|(_, last)| (last, last));
@@ -198,17 +246,21 @@ impl FileState {
         is_whole.then(|| self.content.inline().to_vec())
     }
 
-    /// Makes the changes of a failed commit pending again. A block that still counts as stored is
-    /// lost, because the servers delete the segments of a refused commit.
+    /// Makes the changes of a refused commit pending again. A stored block is lost, because the
+    /// servers delete the segments of a refused commit.
     pub(crate) fn requeue_commit(&mut self) {
-        let Some(active) = self.active.take() else { return };
-        let later = std::mem::replace(&mut self.pending, active.pending);
-        self.pending.merge(later);
-        self.release_blocks();
-        let is_in_memory = |b: &Arc<SealedBlock>| b.sequence > active.sequence || b.status() != BlockStatus::Stored;
-        if !self.sealed.blocks().iter().all(is_in_memory) {
+        if self.requeue().iter().any(|block| block.status() == BlockStatus::Stored) {
             self.mark_lost();
         }
         self.observe_deferred();
+    }
+
+    /// Returns the blocks of the commit that are still needed.
+    fn requeue(&mut self) -> Vec<Arc<SealedBlock>> {
+        let Some(active) = self.active.take() else { return Vec::new() };
+        let later = std::mem::replace(&mut self.pending, active.pending);
+        self.pending.merge(later);
+        self.release_blocks();
+        self.sealed.blocks().into_iter().filter(|block| block.sequence <= active.sequence).collect()
     }
 }

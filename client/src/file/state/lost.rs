@@ -19,6 +19,25 @@ impl FileState {
         self.lost = true;
     }
 
+    /// At a failed last close: gives up all that the active commit does not save. Sent much later,
+    /// it could overwrite the work of a job that was restarted elsewhere. Returns false if no
+    /// commit is active.
+    pub(crate) fn abandon(&mut self) -> bool {
+        self.is_abandoned = self.active.is_some();
+        self.is_abandoned
+    }
+
+    pub(crate) fn is_abandoned(&self) -> bool {
+        self.is_abandoned
+    }
+
+    pub(crate) fn drop_abandoned(&mut self) {
+        if std::mem::take(&mut self.is_abandoned) {
+            assert!(self.active.is_none(), "the commit has ended");
+            self.discard(losses::lost_bytes());
+        }
+    }
+
     /// Drops all uncommitted changes. The calls that need them fail with `error`.
     pub(super) fn discard(&mut self, error: FsError) {
         self.record_loss(error);

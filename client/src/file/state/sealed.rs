@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use pando_types::{Extent, SegmentId};
+use pando_types::{Extent, SegmentId, SessionId};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, watch};
@@ -29,7 +29,7 @@ pub(crate) enum BlockStatus {
     Storing,
     /// In its segment.
     Stored,
-    /// Must be uploaded again: the last upload failed, or its commit got no answer.
+    /// Must be uploaded again: the last upload failed, or the session of its segment has ended.
     Failed,
 }
 
@@ -60,8 +60,6 @@ struct Contents {
     location: Option<SegmentLocation>,
     /// A commit that refers to the segment was sent, so this client must not delete the segment.
     commit_sent: bool,
-    /// The shared segment of a commit that got no answer.
-    doubtful_segment: Option<SegmentId>,
 }
 
 struct Memory {
@@ -84,19 +82,14 @@ impl SealedBlock {
             (at, run)
         };
         let runs = runs.into_iter().map(with_offset).collect();
-        let contents = Contents {
-            memory: Some(Memory { runs, grant }),
-            location: None,
-            commit_sent: false,
-            doubtful_segment: None,
-        };
+        let contents = Contents { memory: Some(Memory { runs, grant }), location: None, commit_sent: false };
         let status = watch::Sender::new(BlockStatus::Idle);
         Arc::new(SealedBlock { sequence, length, contents: Mutex::new(contents), status, unused })
     }
 
     /// A block that a predecessor has stored in a segment of its own.
     pub(super) fn inherited(sequence: u64, location: SegmentLocation) -> Arc<SealedBlock> {
-        let contents = Contents { memory: None, location: Some(location), commit_sent: false, doubtful_segment: None };
+        let contents = Contents { memory: None, location: Some(location), commit_sent: false };
         let status = watch::Sender::new(BlockStatus::Stored);
         // The segment is never deleted here, because a failed take-over is repeated.
         Arc::new(SealedBlock {
@@ -182,20 +175,16 @@ impl SealedBlock {
         self.lock().commit_sent = true;
     }
 
-    /// Forgets the segment of an earlier commit, whose result is known by now.
-    pub(crate) fn clear_doubt(&self) {
-        self.lock().doubtful_segment = None;
-    }
-
-    /// Records that the commit of the block in this shared segment got no answer.
-    pub(crate) fn mark_in_doubt(&self, segment: SegmentId) {
-        self.lock().doubtful_segment = Some(segment);
-    }
-
-    /// The segment that holds the bytes if their last commit was applied.
-    pub(crate) fn doubtful_segment(&self) -> Option<SegmentId> {
-        let contents = self.lock();
-        contents.doubtful_segment.or(contents.location.map(|location| location.segment))
+    /// Records that the commit of a stored block has had no effect. The next one can name the same
+    /// segment, unless its session has ended: the servers may then delete it at any time.
+    pub(crate) fn mark_commit_void(&self, live: Option<SessionId>) {
+        let mut contents = self.lock();
+        let Some(location) = contents.location else { return };
+        if Some(location.segment.session) == live {
+            contents.commit_sent = false;
+        } else {
+            self.advance(&[BlockStatus::Stored], BlockStatus::Failed);
+        }
     }
 
     /// The range `[at, at + length)` of the block's data. Returns `None` if it is no longer in

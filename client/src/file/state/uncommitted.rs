@@ -7,14 +7,15 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use pando_types::command::SetTime;
+use pando_metaclient::sent_commit::CommitId;
 use pando_types::{Attr, InodeId, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::file::handle::HandleId;
-use crate::file::state::FileState;
+use crate::file::receipt::ReplyPosition;
 use crate::file::state::pending::PendingChange;
 use crate::file::state::sealed::{BlockPiece, BlockStatus, SealedBlock, SegmentLocation};
+use crate::file::state::{CommitPhase, FileState};
 
 /// What a file loses if the process dies now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,21 +40,27 @@ pub(crate) enum UncommittedKind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 enum CommitProgress {
     Idle,
-    /// A commit is on its way that has only a part of the changes, or cannot be recognized.
+    /// Only release 0.3.0 writes these two. They name no op id, so their changes count as lost.
     Partial,
-    /// A commit with all changes is on its way, and gives the file this new time and size.
     Whole {
         old_version: u64,
         mtime: Timestamp,
         size: u64,
     },
+    Sent(SavedReceipt),
+}
+
+/// A commit that has left, and whose result the file does not have yet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SavedReceipt {
+    pub(crate) id: CommitId,
+    pub(crate) position: ReplyPosition,
+    pub(crate) has_all_changes: bool,
 }
 
 impl UncommittedSummary {
-    /// Whether these attributes show that all changes have been committed after all.
-    pub(crate) fn is_committed(&self, attr: &Attr) -> bool {
-        let CommitProgress::Whole { old_version, mtime, size } = self.commit else { return false };
-        attr.version > old_version && attr.mtime == mtime && attr.size == size
+    pub(crate) fn receipt(&self) -> Option<SavedReceipt> {
+        if let CommitProgress::Sent(receipt) = self.commit { Some(receipt) } else { None }
     }
 }
 
@@ -78,8 +85,11 @@ struct StoredPiece {
 impl FileState {
     /// `None` if the death of the process would take nothing from this file.
     pub(crate) fn uncommitted(&self) -> Option<UncommittedSummary> {
-        let last_refused_handle =
-            if self.lost { Some(HandleId(u64::MAX)) } else { self.refusal.map(|refusal| refusal.last_handle) };
+        let last_refused_handle = if self.lost {
+            Some(HandleId(u64::MAX))
+        } else {
+            self.refusal.map(|refusal| refusal.last_handle).max(self.last_fenced_handle)
+        };
         if self.is_clean() && last_refused_handle.is_none() {
             return None;
         }
@@ -113,12 +123,13 @@ impl FileState {
     }
 
     fn commit_progress(&self) -> CommitProgress {
-        let Some(active) = &self.active else { return CommitProgress::Idle };
-        match active.pending.change.mtime {
-            Some(SetTime::At(mtime)) if self.pending.is_empty() && mtime != self.attr.mtime => {
-                CommitProgress::Whole { old_version: self.attr.version, mtime, size: self.size() }
-            }
-            _ => CommitProgress::Partial,
+        match self.active.as_ref().map(|active| &active.phase) {
+            None | Some(CommitPhase::Prepared) => CommitProgress::Idle,
+            Some(CommitPhase::Sent(receipt) | CommitPhase::Unanswered(receipt)) => CommitProgress::Sent(SavedReceipt {
+                id: receipt.command.id,
+                position: receipt.position,
+                has_all_changes: self.pending.is_empty(),
+            }),
         }
     }
 

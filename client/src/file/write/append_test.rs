@@ -238,6 +238,7 @@ async fn an_append_without_an_answer_is_found_among_others() {
             append(&a, first, &line("tick ")).await;
             setup.server.unanswered.lock().unwrap().push(applied);
             assert!(a.fsync(first).await.is_err());
+            setup.server.hides_fates.store(true, Ordering::Relaxed);
             let second = open(&b, APPEND).await;
             append(&b, second, &line("tock ")).await;
             b.fsync(second).await.unwrap();
@@ -245,6 +246,7 @@ async fn an_append_without_an_answer_is_found_among_others() {
                 let is_moved = async || setup.server.inline_of(InodeId(1)).is_empty();
                 eventually("the content moves to a segment", is_moved).await;
             }
+            setup.server.hides_fates.store(false, Ordering::Relaxed);
             assert_eq!(a.fsync(first).await, Ok(()));
             let found = String::from_utf8(setup.read_elsewhere(1).await).unwrap().replace('.', "");
             assert_eq!(found, expected, "{applied} {moved}");
@@ -252,8 +254,7 @@ async fn an_append_without_an_answer_is_found_among_others() {
     }
 }
 
-/// A repeated truncation would remove the later appends of other clients. If the result of the
-/// commit cannot be determined, the writer gets an error.
+/// A repeated truncation would remove the later appends of other clients.
 #[tokio::test]
 async fn unanswered_rewrite_does_not_truncate_twice() {
     for (length, applied) in [(0, true), (100, true), (100, false), (30_000, true)] {
@@ -278,10 +279,9 @@ async fn rewrite(length: usize, applied: bool, emptied_at_once: bool) {
     append(&b, second, b"other").await;
     b.fsync(second).await.unwrap();
     if !emptied_at_once {
-        // A segment id shows which commit wrote it. Inline bytes do not.
-        assert_eq!(a.fsync(first).await.is_ok(), length > 16 << 10, "{length} {applied}");
-        let before = if applied { head } else { vec![b'0'; 40_000] };
-        assert!(setup.read_elsewhere(1).await == [&before[..], b"other"].concat(), "{length} {applied}");
+        assert_eq!(a.fsync(first).await, Ok(()), "{length} {applied}");
+        let expected = if applied { [&head[..], b"other"].concat() } else { head };
+        assert!(setup.read_elsewhere(1).await == expected, "{length} {applied}");
     }
     a.set_pending(InodeId(1), &AttrChange::default(), Some(0), Some(first)).await.unwrap();
     a.write(first, 0, b"anew", false).await.unwrap();
@@ -310,7 +310,7 @@ async fn unanswered_truncation_is_resolved_without_other_writers() {
 
 /// All written bytes lie before the new end. The program may write them again after the error.
 #[tokio::test]
-async fn unanswered_truncation_is_resolved_by_its_segments() {
+async fn unanswered_truncation_keeps_later_writes() {
     for again in [false, true] {
         let setup = setup(64 * MIB).await;
         let handle = setup.create(1).await;

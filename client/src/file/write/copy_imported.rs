@@ -15,6 +15,7 @@ use pando_types::{Errno, Extent, FsError, InodeId};
 
 use super::MEMORY_WAIT_MAX;
 use crate::file::Files;
+use crate::file::metadata::OutgoingCommit;
 use crate::file::open_file::OpenFile;
 use crate::memory::budget::Purpose;
 
@@ -120,7 +121,9 @@ impl Files {
             moved: true,
         };
         let segments = vec![NewSegment { id: extent.segment, length: extent.length }];
-        let answer = self.metadata.commit(Commit { files: vec![file], segments }).await?.pop();
+        let commit = Commit { files: vec![file], segments };
+        let answer =
+            self.metadata.commit(OutgoingCommit { commit, object: None, senders: Default::default() }).await?.pop();
         answer.ok_or_else(|| FsError::bug("a commit has no answer"))?.map(drop).map_err(FsError::user)
     }
 }

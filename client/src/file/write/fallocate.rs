@@ -44,7 +44,7 @@ impl Files {
         loop {
             let done = handle.file.with(|state| match state.lost {
                 true => Err(handle.file.last_failure()),
-                false => allocate(state, mode, offset, end),
+                false => state.check_not_fenced(id).and_then(|()| allocate(state, mode, offset, end)),
             });
             if done? {
                 return Ok(());

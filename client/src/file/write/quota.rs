@@ -97,7 +97,7 @@ impl Files {
         }
         // The usage must not include a commit whose bytes still count as growth.
         let _commit_lock = file.committing.lock().await;
-        if self.refresh(file.inode).await.is_err() || file.with(|state| state.in_doubt().is_some()) {
+        if self.refresh(file.inode).await.is_err() || file.with(|state| state.unanswered().is_some()) {
             return assume(account);
         }
         self.release_held_orphans().await;
@@ -112,8 +112,11 @@ impl Files {
         let commit_lock = file.committing.lock().await;
         let last_handle = self.last_handle();
         let is_dropped = file.with(|state| {
-            let is_replacing = state.is_replacing() && state.in_doubt().is_none();
-            is_replacing.then(|| state.drop_refused(last_handle)).is_some()
+            let is_replacing = state.is_replacing() && state.unanswered().is_none();
+            if is_replacing {
+                state.drop_refused(last_handle);
+            }
+            is_replacing
         });
         drop(commit_lock);
         if is_dropped {

@@ -20,8 +20,7 @@ enum SetResult {
     SendToServer,
     /// The change waits for the next commit. These are the new attributes.
     Deferred(Box<Attr>),
-    /// A commit must come first, to fix the offset of appended bytes or to resolve a commit in
-    /// doubt.
+    /// A commit must come first, to fix the offset of appended bytes or to end an unanswered one.
     AfterCommit,
 }
 
@@ -63,10 +62,13 @@ impl Files {
         if size.is_some_and(|size| size > FILE_BYTES_MAX) {
             return Err(FsError::user(Errno::EFBIG));
         }
+        if file.with(|state| state.is_abandoned()) {
+            return Ok(SetResult::AfterCommit);
+        }
         if size != Some(0) {
             handle.map_or(Ok(()), |h| h.report_failure())?;
-            // The result depends on whether the commit in doubt was applied.
-            if file.with(|state| state.in_doubt().is_some()) {
+            // The result depends on whether the unanswered commit was applied.
+            if file.with(|state| state.unanswered().is_some()) {
                 return Ok(SetResult::AfterCommit);
             }
             // A file that has lost bytes commits nothing until it is truncated to zero.
@@ -74,17 +76,18 @@ impl Files {
                 return if size.is_some() { Err(file.last_failure()) } else { Ok(SetResult::SendToServer) };
             }
         }
-        Ok(file.with(|state| {
+        file.with(|state| {
+            handle.map_or(Ok(()), |handle| state.check_not_fenced(handle.id))?;
             let now = now();
             if let Some(size) = size {
                 if state.size_touches_appended(size) {
-                    return SetResult::AfterCommit;
+                    return Ok(SetResult::AfterCommit);
                 }
                 state.truncate(size, now, change.kill_privileges);
             }
             state.set(change, now);
             state.touch(Instant::now());
-            SetResult::Deferred(Box::new(state.attr()))
-        }))
+            Ok(SetResult::Deferred(Box::new(state.attr())))
+        })
     }
 }

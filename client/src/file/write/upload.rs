@@ -79,7 +79,7 @@ impl Files {
         Ok(())
     }
 
-    /// Stores a block once more, after its commit got no answer.
+    /// Stores a block once more, because the session of its segment has ended.
     async fn copy_block(&self, file: &OpenFile, block: &SealedBlock, used: SegmentLocation) -> Result<(), FsError> {
         let _turn = self.copies.acquire().await;
         let id = self.metadata.segment_id(file.inode).await?;

@@ -31,6 +31,7 @@ use super::redelivery::{SavedDelegation, UndeliveredChange};
 use super::schedule::DeliverySchedule;
 use super::tree::{DelegatedLookup, DelegatedTree};
 use crate::detached::detached;
+use crate::file::receipt::CommitSenders;
 use crate::file::{Committed, OutgoingCommit};
 
 /// The most undelivered changes. A caller that makes more waits for a delivery.
@@ -108,6 +109,7 @@ enum Phase {
 struct PendingChange {
     delivered: Delivered,
     answer: Option<oneshot::Sender<Committed>>,
+    senders: CommitSenders,
     record: StateRecord,
 }
 
@@ -351,6 +353,10 @@ impl HeldDelegation {
         if !commit.inodes().all(|inode| state.tree.has_inode(inode)) {
             return Err(commit);
         }
+        // The refusal of this commit must not take the names of its delivery along.
+        if commit.senders.fence().is_some_and(|session| session != self.session) {
+            return Err(commit);
+        }
         let (sender, answer) = oneshot::channel();
         let now = state.now();
         let change = match commit.object {
@@ -358,6 +364,7 @@ impl HeldDelegation {
             None => LocalChange::Commit(commit.commit),
         };
         state.push(now, change, Some(sender));
+        state.outbox.back_mut().expect("the commit was just queued").senders = commit.senders;
         Ok(answer)
     }
 
@@ -457,15 +464,12 @@ impl HeldDelegation {
             return last;
         }
         // A successor must not find the changes without their delivery, so that is dropped last.
-        let cause = ChangeCause::Delivery { directory: self.root, last_number };
-        let state = self.meta.mount_state();
-        let recording = state.is_enabled().then(|| self.meta.recording(ChangeRecord::new(state, cause)));
+        let meta = self.handle_for(&mut batch, last_number);
         let _records: Vec<_> = batch.iter_mut().map(|pending| std::mem::take(&mut pending.record)).collect();
         let affected: Vec<_> = batch.iter().map(|pending| affected_inodes(&pending.delivered.change)).collect();
         let (changes, answers): (Vec<_>, Vec<_>) =
             batch.into_iter().map(|pending| (pending.delivered, pending.answer)).unzip();
         let count = changes.len();
-        let meta = recording.as_ref().unwrap_or(&self.meta);
         let result = meta.deliver(Delivery { directory: self.root, changes, last }).await;
         let mut state = self.lock();
         let first = state.answered_count + 1;
@@ -494,6 +498,18 @@ impl HeldDelegation {
             .pending_attrs
             .retain(|_, pending_attrs| pending_attrs.last().is_some_and(|(number, _, _)| *number > answered_count));
         last
+    }
+
+    /// The handle that saves a delivery for a successor, and gives its files their receipts.
+    fn handle_for(&self, batch: &mut [PendingChange], last_number: u64) -> Meta {
+        let mut senders = CommitSenders::default();
+        for (index, pending) in batch.iter_mut().enumerate() {
+            senders.add_change(index, std::mem::take(&mut pending.senders));
+        }
+        let meta = senders.into_terms().map_or_else(|| self.meta.clone(), |terms| self.meta.committing(terms));
+        let state = self.meta.mount_state();
+        let cause = ChangeCause::Delivery { directory: self.root, last_number };
+        if state.is_enabled() { meta.recording(ChangeRecord::new(state, cause)) } else { meta }
     }
 
     /// Fails all queued changes, because no change may be applied after an earlier one was lost.
@@ -601,7 +617,7 @@ impl DelegationState {
                 || UndeliveredChange { root: self.root, number: self.change_count, delivered: delivered.clone() };
             self.mount_state.save(&mut record, saved);
         }
-        self.outbox.push_back(PendingChange { delivered, answer, record });
+        self.outbox.push_back(PendingChange { delivered, answer, senders: CommitSenders::default(), record });
         self.changed_at = time;
     }
 

@@ -102,7 +102,8 @@ impl Redelivery<'_> {
             let ChangeCause::Delivery { directory, last_number } = record.cause else { continue };
             let outbox = self.outboxes.entry(directory).or_default();
             match outcome {
-                ChangeOutcome::NotApplied => {}
+                // Below level 4, `Done` is the reply of a cancelled delivery.
+                ChangeOutcome::NotApplied | ChangeOutcome::Answered(Reply::Done) => {}
                 ChangeOutcome::Answered(Reply::Delivered(refusals)) => {
                     let later = outbox.split_off(&(last_number + 1));
                     let batch = std::mem::replace(outbox, later);

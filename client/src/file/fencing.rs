@@ -1,0 +1,58 @@
+//! Tells open files of their locks, so that no write outlives the lock that it was made under.
+//!
+//! Not here: the rules (`state/fence.rs`), and the locks themselves (`file_locks.rs`).
+
+use std::sync::Arc;
+
+use pando_types::{FsError, InodeId, SessionId};
+
+use crate::file::Files;
+use crate::file::open_file::OpenFile;
+use crate::file::state::fence::LockFence;
+
+impl Files {
+    /// Records that a session holds a lock on the file, or has held one.
+    pub(crate) fn fence(&self, inode: InodeId, session: SessionId, is_held: bool) {
+        let fence = LockFence { session, is_held, last_handle: self.last_handle() };
+        self.table.with(inode, |file| file.with(|state| state.set_fence(fence)));
+    }
+
+    /// Records that the last lock on a file was released or lost.
+    pub(crate) fn note_unlocked(&self, inode: InodeId) {
+        if let Some(file) = self.table.find(inode) {
+            file.with(|state| state.mark_unlocked(self.metadata.session()));
+            self.check_fence(&file).ok();
+        }
+    }
+
+    /// Drops the changes that were made under a lost lock. The handles report that error too.
+    pub(super) fn check_fence(&self, file: &OpenFile) -> Result<(), FsError> {
+        let checked = file.with(|state| match state.fence() {
+            Some(_) => state.check_fence(self.metadata.session(), self.last_handle()),
+            None => Ok(()),
+        });
+        checked.inspect_err(|error| self.failed(file, error))
+    }
+
+    /// Ends what a lost lock has left behind, and fetches the writes of the last holder.
+    pub(crate) async fn prepare_for_lock(&self, inode: InodeId) -> Result<(), FsError> {
+        if let Some(file) = self.table.find(inode)
+            && file.with(|state| state.fence().is_some())
+        {
+            let _commit_lock = file.committing.lock().await;
+            self.settle_commit(&file).await?;
+            self.check_fence(&file).ok();
+        }
+        self.refresh(inode).await
+    }
+
+    /// Fails while the file has changes that could be committed after another client has its lock.
+    pub(crate) async fn commit_before_unlock(self: &Arc<Self>, inode: InodeId) -> Result<(), FsError> {
+        let Some(file) = self.table.find(inode).filter(|file| !file.is_clean()) else { return Ok(()) };
+        match self.commit(&file).await {
+            Err(error) if file.with(|state| !state.is_clean() && state.fence().is_some()) => Err(error),
+            // The handles report a loss.
+            _ => Ok(()),
+        }
+    }
+}
