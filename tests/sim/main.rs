@@ -15,6 +15,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod backups;
+mod blocking;
 mod client;
 mod clock;
 mod disk;
@@ -40,6 +41,7 @@ mod shared_names;
 mod snapshots;
 mod upgrade;
 mod world;
+mod writers;
 
 use runs::{Run, run_seeds};
 

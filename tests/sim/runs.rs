@@ -1,21 +1,25 @@
 //! Runs a scenario with many seeds, each in a separate process, several at a time.
 
 use std::fmt;
+use std::mem::ManuallyDrop;
 use std::process::{Command, Output};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use pando_segments::{Store, StoreConfig, StoreFaults};
+use pando_segments::{Store, StoreFaults};
 
 use crate::random::seed_system;
 use crate::world::World;
 use crate::{
-    clock, log_entries, maintenance, mounts, projects, quotas, random_faults, retries, scenarios, snapshots, upgrade,
+    blocking, clock, log_entries, maintenance, mounts, projects, quotas, random_faults, retries, scenarios, snapshots,
+    upgrade, writers,
 };
 
 const SCENARIO: &str = "PANDO_SIM";
 const SEED: &str = "PANDO_SEED";
 const SEEDS: &str = "PANDO_SEEDS";
+/// Of the seeds of each test, only those in this range run, as in `3-1000`.
+const SEED_RANGE: &str = "PANDO_SEED_RANGE";
 /// The test that a child process runs.
 const TEST: &str = "one_run";
 
@@ -82,7 +86,7 @@ impl Run {
 pub fn run_seeds(scenario: &str, seeds: u64) {
     let seeds = std::env::var(SEEDS).map_or(seeds, |seeds| seeds.parse().expect("PANDO_SEEDS is a number"));
     let one = std::env::var(SEED).ok().map(|seed| seed.parse().expect("PANDO_SEED is a number"));
-    let seeds: Vec<u64> = one.map_or_else(|| (1..=seeds).collect(), |seed| vec![seed]);
+    let seeds: Vec<u64> = one.map_or_else(|| seeds_in_range(seeds), |seed| vec![seed]);
     let next = AtomicUsize::new(0);
     let workers = std::thread::available_parallelism().map_or(1, usize::from);
     let worker = || {
@@ -97,27 +101,41 @@ pub fn run_seeds(scenario: &str, seeds: u64) {
     });
 }
 
+fn seeds_in_range(count: u64) -> Vec<u64> {
+    let Ok(range) = std::env::var(SEED_RANGE) else { return (1..=count).collect() };
+    let (first, last) = range.split_once('-').expect("PANDO_SEED_RANGE is like 3-1000");
+    (first.parse().unwrap()..=count.min(last.parse().unwrap())).collect()
+}
+
 fn simulate(seed: u64, scenario: &str) -> Digest {
     seed_system(seed);
     let dir = tempfile::tempdir().unwrap();
-    let store = store(&dir.path().join("objects"));
     let with_mounts = scenario.strip_prefix("mounts/");
-    if with_mounts.is_some() {
-        clock::stop();
+    let with_writers = scenario.strip_prefix("writers/");
+    clock::stop();
+    // Without the driver for I/O, a step of virtual time costs no system call.
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    if with_writers.is_some() {
+        blocking::run_when_idle(&mut builder);
     }
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
+    // Its end would run the destructors of crashed clients.
+    let runtime = ManuallyDrop::new(builder.enable_time().start_paused(true).build().unwrap());
     runtime.block_on(async {
-        let world = World::new(seed, dir.path(), store);
+        let world = World::new(seed, dir.path(), Store::in_memory("sim"));
         let faults = StoreFaults::new();
         let world = match scenario {
             "backups" | "mounts/leaks" => world.with_backups(faults.clone()),
             "mounts/refused_deletions" => world.with_backups(faults.clone()).with_backups_off(),
+            _ if with_writers.is_some() => world.with_backups(faults.clone()).with_backups_off().for_mounts(),
             _ => world,
         };
         let world = Arc::new(if with_mounts.is_some() { world.for_mounts() } else { world });
         if let Some(scenario) = with_mounts {
             clock::follow_runtime();
             mounts::run_scenario(scenario, world.clone(), &faults).await;
+        } else if let Some(scenario) = with_writers {
+            clock::follow_runtime();
+            Box::pin(writers::run_scenario(scenario, world.clone())).await;
         } else if scenario == "backups" {
             crate::backups::under_faults(world.clone(), &faults).await;
         } else {
@@ -165,12 +183,4 @@ async fn run_scenario(scenario: &str, world: Arc<World>) {
         "retried_after_failover" => retries::retried_after_failover(world).await,
         other => panic!("there is no scenario {other}"),
     }
-}
-
-/// An object store that stays empty.
-fn store(dir: &std::path::Path) -> Store {
-    std::fs::create_dir_all(dir).unwrap();
-    let config = StoreConfig { url: format!("file://{}", dir.display()), s3_endpoint: None, cluster: "sim".into() };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(Store::open(&config)).unwrap()
 }

@@ -46,7 +46,7 @@ pub struct World {
     skew_max_ms: u64,
     backup_interval: Duration,
     backup_change: BackupChange,
-    dir: PathBuf,
+    pub dir: PathBuf,
     pub store: Store,
     began: Instant,
     /// The highest feature level of the program that new nodes run.
@@ -165,11 +165,16 @@ impl World {
     pub fn record(&self, who: &dyn std::fmt::Display, what: &dyn Debug) {
         let line = format!("{:.6} {who} {what:?}", self.began.elapsed().as_secs_f64());
         let mut events = self.events.lock().unwrap();
+        self.trace(&line);
+        events.digest = fnv1a(format!("{:x} {line}", events.digest).as_bytes());
+        events.lines += 1;
+    }
+
+    /// Prints a line if `PANDO_SIM_TRACE` is set.
+    pub fn trace(&self, line: &str) {
         if std::env::var_os("PANDO_SIM_TRACE").is_some() {
             println!("{line}");
         }
-        events.digest = fnv1a(format!("{:x} {line}", events.digest).as_bytes());
-        events.lines += 1;
     }
 
     /// The hash of all events so far.

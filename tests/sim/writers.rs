@@ -1,0 +1,117 @@
+//! Scenarios with the real `client`: programs on three machines write the same files under faults.
+//!
+//! Each kind of program has its own file here, with its oracle. Not here: FUSE, cache groups and
+//! checkpoints.
+
+mod faults;
+mod file;
+mod job;
+mod journals;
+mod link;
+mod logs;
+mod machine;
+mod private_files;
+mod publishing;
+mod races;
+mod registers;
+
+use std::sync::Arc;
+
+use futures::future::LocalBoxFuture;
+use futures::stream::{FuturesUnordered, StreamExt};
+use pando_types::FeatureLevel;
+
+use self::faults::Fault;
+use self::job::{Job, Scenario};
+use self::journals::Journals;
+use self::logs::Logs;
+use self::private_files::PrivateFiles;
+use self::publishing::PublishedModel;
+use self::registers::Registers;
+use crate::runs::{Run, run_seeds};
+use crate::world::{TIMEOUT, World};
+
+fn scenario(name: &str) -> Scenario {
+    let outages = Scenario { faults: Fault::OUTAGES.to_vec(), rounds: 5, ..Scenario::default() };
+    let all = Scenario { faults: [Fault::OUTAGES, Fault::LOSSES].concat(), rounds: 8, may_lose: true, ..outages };
+    match name {
+        "outages" | "races" => outages,
+        "hours" => Scenario { faults: vec![Fault::HoursOfSilence], rounds: 1, ..all },
+        "level_3" => Scenario { level: Some(FeatureLevel(3)), ..all },
+        "all" => all,
+        "other_publisher" => Scenario { faults: vec![Fault::Crash], publishes_elsewhere: true, ..all },
+        "running_mounts" => Scenario { faults: vec![Fault::Crash], stays_mounted: true, ..all },
+        other => panic!("there is no scenario writers/{other}"),
+    }
+}
+
+pub async fn run_scenario(name: &str, world: Arc<World>) {
+    let job = Job::start(world, scenario(name)).await;
+    if name == "races" {
+        return tokio::time::timeout(4 * TIMEOUT, races::run_all(&job)).await.expect("a race ends");
+    }
+    let logs = Logs::create(&job).await;
+    let journals = Journals::create(&job).await;
+    let registers = Registers::create(&job).await;
+    let model = PublishedModel::new(&job);
+    let private_files = PrivateFiles::default();
+
+    let programs: FuturesUnordered<LocalBoxFuture<'_, ()>> = FuturesUnordered::new();
+    for machine in &job.machines {
+        programs.push(Box::pin(job.repeat(|| logs.append(&job, machine))));
+        programs.push(Box::pin(job.repeat(|| logs.append(&job, machine))));
+        programs.push(Box::pin(job.repeat(|| journals.add_records(&job, machine))));
+        programs.push(Box::pin(job.repeat(|| registers.set(&job, machine))));
+        programs.push(Box::pin(job.repeat(|| model.publish(&job, machine))));
+        programs.push(Box::pin(job.repeat(|| private_files.edit(&job, machine))));
+    }
+    programs.push(Box::pin(job.repeat(|| registers.observe(&job))));
+    let faults = async {
+        faults::inject(&job).await;
+        job.end();
+        tokio::time::sleep(TIMEOUT).await;
+    };
+    tokio::select! {
+        biased;
+        () = programs.collect::<()>() => {}
+        () = faults => panic!("a program hangs, although all faults are repaired"),
+    }
+
+    job.unmount().await;
+    logs.check(&job).await;
+    journals.check(&job).await;
+    model.check(&job).await.unwrap();
+    private_files.check(&job).await;
+    job.check_nothing_leaks().await;
+}
+
+#[test]
+fn outages_neither_lose_nor_repeat_a_write() {
+    run_seeds("writers/outages", 6);
+}
+
+#[test]
+fn acknowledged_data_appears_once_through_crashes_and_full_quotas() {
+    run_seeds("writers/all", 6);
+}
+
+#[test]
+fn acknowledged_data_appears_once_after_hours_of_silence() {
+    run_seeds("writers/hours", 1);
+}
+
+#[test]
+fn unknown_outcome_at_level_3_is_an_error_and_no_guess() {
+    run_seeds("writers/level_3", 2);
+}
+
+#[test]
+fn commits_and_locks_stay_right_in_rare_orders_of_events() {
+    run_seeds("writers/races", 2);
+}
+
+#[test]
+fn one_seed_gives_one_digest_also_with_real_clients() {
+    let run = Run { scenario: "writers/all".into(), seed: 1 };
+    assert_eq!(run.run_in_child(), run.run_in_child());
+}

@@ -1,0 +1,137 @@
+//! The faults that writers meet. Most begin within milliseconds of a commit.
+
+use std::time::Duration;
+
+use pando_segments::StoreOperation;
+use pando_types::project::{Limit, ProjectChange, Quota};
+use tokio::time::{sleep, timeout};
+
+use super::job::Job;
+use super::link::LinkState;
+use super::machine::Machine;
+use crate::net::Rates;
+use crate::{faults, projects};
+
+#[derive(Debug, Clone, Copy)]
+pub enum Fault {
+    Link(LinkState),
+    Freeze,
+    ServersDown,
+    StoreDown,
+    Replacement,
+    Crash,
+    /// The successor comes when the session may have expired.
+    LateSuccessor,
+    Reboot,
+    FullQuota,
+    /// All machines are frozen for longer than the servers remember a closed session.
+    HoursOfSilence,
+}
+
+impl Fault {
+    pub const OUTAGES: &[Fault] = &[
+        Fault::Link(LinkState::Down),
+        Fault::Link(LinkState::Down),
+        Fault::Link(LinkState::LosesAnswers),
+        Fault::Link(LinkState::DelaysChanges),
+        Fault::Freeze,
+        Fault::ServersDown,
+        Fault::StoreDown,
+        Fault::Replacement,
+    ];
+    /// These may take data that is not acknowledged yet.
+    pub const LOSSES: &[Fault] =
+        &[Fault::Crash, Fault::Crash, Fault::Crash, Fault::LateSuccessor, Fault::Reboot, Fault::FullQuota];
+}
+
+/// Returns when all faults are repaired.
+pub async fn inject(job: &Job) {
+    let world = &job.world;
+    let random = &world.random;
+    if random.one_in(2) {
+        world.net.set(Rates { lost: random.below(10), repeated: 0, late: random.below(30) });
+    }
+    for _ in 0..job.scenario.rounds {
+        job.pause().await;
+        let machine = random.pick(&job.machines);
+        if !random.one_in(5) {
+            timeout(Duration::from_secs(10), machine.link.commit_leaves.notified()).await.ok();
+            sleep(Duration::from_millis(random.below(8))).await;
+        }
+        let fault = *random.pick(&job.scenario.faults);
+        world.record(&"fault", &(fault, &machine.name));
+        apply(job, machine, fault).await;
+        world.record(&"fault", &"repaired");
+    }
+    world.net.set(Rates::default());
+}
+
+async fn apply(job: &Job, machine: &Machine, fault: Fault) {
+    let world = &job.world;
+    match fault {
+        Fault::Link(state) => {
+            machine.link.set(state);
+            outage(job).await;
+            machine.link.set(LinkState::Up);
+        }
+        Fault::Freeze => {
+            machine.set_frozen(true);
+            outage(job).await;
+            machine.set_frozen(false);
+        }
+        Fault::ServersDown => {
+            world.nodes().into_iter().for_each(|node| world.crash(node));
+            sleep(outage_time(job)).await;
+            faults::repair_all(world).await;
+        }
+        Fault::StoreDown => {
+            for operation in [StoreOperation::Put, StoreOperation::Get] {
+                machine.store_faults.inject(operation, pando_segments::Fault::Refuse, u32::MAX);
+            }
+            outage(job).await;
+            machine.store_faults.clear();
+        }
+        Fault::Replacement => machine.replace().await,
+        Fault::Crash => machine.crash(Duration::ZERO).await,
+        Fault::LateSuccessor => machine.crash(outage_time(job)).await,
+        Fault::Reboot => machine.reboot().await,
+        Fault::FullQuota => {
+            let directory = *world.random.pick(&job.directories);
+            let bytes = Limit { hard: Some(1), ..Limit::default() };
+            projects::change(world, directory, ProjectChange::Quota(Quota { bytes, ..Quota::default() })).await;
+            sleep(Duration::from_secs(10)).await;
+            projects::change(world, directory, ProjectChange::Quota(Quota::default())).await;
+        }
+        Fault::HoursOfSilence => {
+            let all = || job.machines.iter().chain([&job.observer]);
+            machine.link.set(LinkState::LosesAnswers);
+            sleep(Duration::from_secs(10)).await;
+            all().for_each(|machine| machine.set_frozen(true));
+            sleep(Duration::from_secs(2 * 3600)).await;
+            all().for_each(|machine| machine.set_frozen(false));
+            machine.link.set(LinkState::Up);
+        }
+    }
+}
+
+/// Mostly longer than a call's deadline and than a session.
+fn outage_time(job: &Job) -> Duration {
+    let random = &job.world.random;
+    Duration::from_secs(if random.one_in(4) { random.between(1, 30) } else { random.between(31, 70) })
+}
+
+/// Meanwhile the shards may change, and the servers may repack files and collect garbage.
+async fn outage(job: &Job) {
+    let random = &job.world.random;
+    let time = outage_time(job);
+    let before = time * random.below(11) as u32 / 10;
+    sleep(before).await;
+    if random.one_in(3) {
+        faults::reshape(&job.world).await;
+    }
+    // This deletes the uncommitted segments of an expired session.
+    if job.scenario.may_lose && random.one_in(3) {
+        job.observer.client().meta().collect(Duration::from_secs(10)).await.ok();
+    }
+    sleep(time - before).await;
+}

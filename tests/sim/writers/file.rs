@@ -1,0 +1,144 @@
+//! A descriptor of a simulated program. The results of its calls are part of the run's digest.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use pando_client::{Client, HandleId, InheritedHandle, Locking, OpenMode};
+use pando_types::file_lock::{Flavour, LAST_BYTE, Lock, Owner};
+use pando_types::{FsError, InodeId, SessionId};
+use tokio::time::{Instant, sleep};
+
+use super::machine::Machine;
+
+const READ: OpenMode = OpenMode {
+    read: true,
+    write: false,
+    truncate: false,
+    append: false,
+    direct: false,
+    kill_privileges: false,
+    staged: false,
+};
+pub const WRITE: OpenMode = OpenMode { write: true, staged: true, ..READ };
+
+pub struct SimFile<'a> {
+    machine: &'a Machine,
+    pub inode: InodeId,
+    handle: HandleId,
+    reboots: u32,
+}
+
+impl SimFile<'_> {
+    pub async fn open(machine: &Machine, inode: InodeId, mode: OpenMode) -> Result<SimFile<'_>, FsError> {
+        let handle = machine.call(move |client| async move { client.open(inode, mode).await }).await?.handle;
+        let saved = InheritedHandle { id: handle, inode, mode, directory: None, is_broken: false };
+        machine.handles.borrow_mut().insert(handle, saved);
+        Ok(SimFile { machine, inode, handle, reboots: machine.reboots.get() })
+    }
+
+    async fn call<T, F>(&self, what: &str, request: impl FnOnce(Client, HandleId) -> F) -> Result<T, FsError>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T, FsError>> + Send + 'static,
+    {
+        self.machine.check_no_reboot(self.reboots)?;
+        let result = self.machine.call(|client| request(client, self.handle)).await;
+        let errno = result.as_ref().err().map(|error| error.errno);
+        self.machine.world.record(&self.machine.name, &(self.inode, self.handle, what, errno));
+        // The text may name this host, so it is not in the digest.
+        if let Err(error) = &result {
+            self.machine.world.trace(&error.detail);
+        }
+        result
+    }
+
+    pub async fn write(&self, offset: u64, data: &[u8]) -> Result<(), FsError> {
+        let length = data.len();
+        let data = data.to_vec();
+        let request = move |client: Client, handle| async move { client.write(handle, offset, &data, false).await };
+        assert_eq!(self.call(&format!("write {length} at {offset}"), request).await?, length);
+        Ok(())
+    }
+
+    pub async fn read(&self, offset: u64, length: usize) -> Result<Bytes, FsError> {
+        self.call("read", move |client, handle| async move { client.read(handle, offset, length).await }).await
+    }
+
+    pub async fn size(&self) -> Result<u64, FsError> {
+        self.call("size", |client, handle| async move { Ok(client.handle_attr(handle)?.size) }).await
+    }
+
+    pub async fn truncate(&self, size: u64) -> Result<(), FsError> {
+        let inode = self.inode;
+        self.call(&format!("truncate {size}"), move |client, handle| async move {
+            client.setattr(inode, Default::default(), Some(size), Some(handle)).await.map(drop)
+        })
+        .await
+    }
+
+    /// Repeats `fsync` through an outage. An error that keeps coming at once stands for a loss.
+    pub async fn sync(&self) -> Result<(), FsError> {
+        let mut immediate_errors = 0;
+        loop {
+            let begun = Instant::now();
+            let result = self.call("fsync", |client, handle| async move { client.fsync(handle).await }).await;
+            immediate_errors = if begun.elapsed().is_zero() { immediate_errors + 1 } else { 0 };
+            if result.is_ok() || immediate_errors == 3 {
+                return result;
+            }
+            sleep(Duration::from_secs(1)).await;
+        }
+    }
+
+    fn flock(&self) -> Lock {
+        let owner = Owner { session: SessionId::LEADER, id: self.handle.0 };
+        Lock { owner, flavour: Flavour::Flock, start: 0, end: LAST_BYTE, exclusive: true, pid: 1 }
+    }
+
+    pub async fn try_lock(&self) -> Result<bool, FsError> {
+        let inode = self.inode;
+        let lock = self.flock();
+        let locking = self.call("lock", move |client, _| async move { client.locks().take(inode, lock).await }).await?;
+        Ok(matches!(locking, Locking::Held { .. }))
+    }
+
+    pub async fn unlock(&self) {
+        let inode = self.inode;
+        let lock = self.flock();
+        let request = move |client: Client, _| async move { client.locks().release(inode, lock).await };
+        while self.call("unlock", request).await.is_err() && self.machine.check_no_reboot(self.reboots).is_ok() {
+            sleep(Duration::from_secs(1)).await;
+        }
+    }
+
+    pub async fn close(self) -> Result<(), FsError> {
+        let result = self.call("close", |client, handle| async move { client.flush(handle).await }).await;
+        let release = |client: Client, handle| {
+            self.machine.handles.borrow_mut().remove(&handle);
+            async move {
+                client.release(handle).await;
+                Ok(())
+            }
+        };
+        self.call("release", release).await.ok();
+        result
+    }
+
+    async fn read_to_end(&self) -> Result<Vec<u8>, FsError> {
+        const STEP_BYTES: usize = 8 << 20;
+        let mut content = Vec::new();
+        loop {
+            let part = self.read(content.len() as u64, STEP_BYTES).await?;
+            content.extend_from_slice(&part);
+            if part.len() < STEP_BYTES {
+                return Ok(content);
+            }
+        }
+    }
+}
+
+pub async fn read_file(machine: &Machine, inode: InodeId) -> Result<Vec<u8>, FsError> {
+    let file = SimFile::open(machine, inode, READ).await?;
+    let content = file.read_to_end().await;
+    file.close().await.and(content)
+}

@@ -1,0 +1,110 @@
+//! The connection of one machine to all servers, which can fail at the moment of a commit.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use pando_metaserver::Transport;
+use pando_rpc::RpcError;
+use pando_types::request::{RequestMessage, ResponseMessage};
+use pando_types::{Command, FeatureLevel, InodeId};
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep, sleep_until};
+
+use crate::net::SimTransport;
+use crate::world::World;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LinkState {
+    Up,
+    /// Nothing arrives, so the session expires.
+    Down,
+    /// Requests arrive and keep the session alive, but no answer does.
+    LosesAnswers,
+    /// The same, but only for the changes of one file.
+    LosesRepliesFor(InodeId),
+    /// Changes arrive only after the link is up again, in any order.
+    DelaysChanges,
+}
+
+pub struct Link {
+    world: Arc<World>,
+    transport: SimTransport,
+    state: watch::Sender<LinkState>,
+    /// Notified a moment before a commit leaves.
+    pub commit_leaves: Notify,
+}
+
+impl Link {
+    pub fn new(world: &Arc<World>, address: &str) -> Arc<Link> {
+        world.net.set_program(address, FeatureLevel::NEWEST);
+        Arc::new(Link {
+            world: world.clone(),
+            transport: world.net.transport(address, watch::channel(true).1),
+            state: watch::Sender::new(LinkState::Up),
+            commit_leaves: Notify::new(),
+        })
+    }
+
+    pub fn set(&self, state: LinkState) {
+        self.state.send_replace(state);
+    }
+
+    fn state(&self) -> LinkState {
+        *self.state.borrow()
+    }
+
+    fn deliver_late(&self, address: String, request: RequestMessage, timeout: Duration) {
+        let mut state = self.state.subscribe();
+        let transport = self.transport.clone();
+        let delay = Duration::from_millis(self.world.random.below(10_000));
+        tokio::spawn(async move {
+            state.wait_for(|state| *state == LinkState::Up).await.map(drop).ok();
+            sleep(delay).await;
+            transport.call(&address, &request, timeout).await
+        });
+    }
+}
+
+fn has_commit(command: &Command) -> bool {
+    match command {
+        Command::Commit(_) | Command::CommitLogged(..) => true,
+        Command::Deliver(delivery) => delivery.changes.iter().any(|delivered| delivered.change.commit().is_some()),
+        _ => false,
+    }
+}
+
+impl Transport for Link {
+    fn call<'a>(
+        &'a self,
+        address: &'a str,
+        request: &'a RequestMessage,
+        timeout: Duration,
+    ) -> BoxFuture<'a, Result<ResponseMessage, RpcError>> {
+        Box::pin(async move {
+            let deadline = Instant::now() + timeout;
+            let change = request.request.envelope();
+            if change.is_some_and(|envelope| has_commit(&envelope.command)) {
+                self.commit_leaves.notify_waiters();
+                sleep(Duration::from_millis(2)).await;
+            }
+            if self.state() == LinkState::DelaysChanges && change.is_some() {
+                self.deliver_late(address.to_owned(), request.clone(), timeout);
+            } else if self.state() != LinkState::Down {
+                let answer = self.transport.call(address, request, timeout).await;
+                let arrives = match self.state() {
+                    LinkState::Up | LinkState::DelaysChanges => true,
+                    LinkState::Down | LinkState::LosesAnswers => false,
+                    LinkState::LosesRepliesFor(file) => {
+                        change.is_none_or(|envelope| envelope.command.facts().home.first() != Some(file))
+                    }
+                };
+                if arrives {
+                    return answer;
+                }
+            }
+            sleep_until(deadline).await;
+            Err(RpcError::TimedOut { address: address.to_owned(), waited_ms: timeout.as_millis() as u64 })
+        })
+    }
+}

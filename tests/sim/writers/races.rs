@@ -1,0 +1,136 @@
+//! Orders of events that random faults rarely produce.
+
+use std::time::Duration;
+
+use pando_client::OpenMode;
+use pando_segments::{Fault, StoreOperation};
+use pando_types::limits::SESSION_WINDOW_OPS;
+use pando_types::{InodeId, ShardId};
+use tokio::time::sleep;
+
+use super::file::{SimFile, WRITE, read_file};
+use super::job::{Job, name};
+use super::link::LinkState;
+
+const APPEND: OpenMode = OpenMode { append: true, ..WRITE };
+/// Write-back has sent a commit by then.
+const WRITE_BACK: Duration = Duration::from_secs(8);
+const BEYOND_A_SESSION: Duration = Duration::from_secs(45);
+
+pub async fn run_all(job: &Job) {
+    for link in [LinkState::LosesAnswers, LinkState::DelaysChanges] {
+        for writes_again in [false, true] {
+            crash_during_a_commit(job, link, writes_again).await;
+        }
+    }
+    for is_contended in [false, true] {
+        unlock_without_the_store(job, is_contended).await;
+    }
+    for is_replaced in [false, true] {
+        lock_is_lost(job, is_replaced).await;
+    }
+    close_without_the_store(job).await;
+    window_passes_an_unanswered_commit(job).await;
+}
+
+/// The successor reports a loss exactly if there is one.
+async fn crash_during_a_commit(job: &Job, link: LinkState, writes_again: bool) {
+    let machine = &job.machines[0];
+    let file = SimFile::open(machine, job.shared_file().await, APPEND).await.unwrap();
+    file.write(0, b"1").await.unwrap();
+    machine.link.set(link);
+    sleep(WRITE_BACK).await;
+    if writes_again {
+        file.write(0, b"2").await.unwrap();
+    }
+    machine.link.set(LinkState::Up);
+    machine.crash(Duration::ZERO).await;
+    let is_synced = file.sync().await.is_ok();
+    sleep(2 * WRITE_BACK).await;
+    let content = read_file(&job.observer, file.inode).await.unwrap();
+    assert_eq!(is_synced, content == b"1" && !writes_again, "{link:?} {writes_again} {content:?}");
+}
+
+/// The next holder gets the lock only together with the data.
+async fn unlock_without_the_store(job: &Job, is_contended: bool) {
+    let inode = job.shared_file().await;
+    let machine = &job.machines[0];
+    let first = SimFile::open(machine, inode, OpenMode { staged: false, ..WRITE }).await.unwrap();
+    let second = SimFile::open(&job.machines[1], inode, WRITE).await.unwrap();
+    assert!(first.try_lock().await.unwrap());
+    if is_contended {
+        assert!(!second.try_lock().await.unwrap());
+    }
+    machine.store_faults.inject(StoreOperation::Put, Fault::Refuse, u32::MAX);
+    first.write(0, &vec![1; 1_000_000]).await.unwrap();
+    first.unlock().await;
+    for _ in 0..10 {
+        assert!(!second.try_lock().await.unwrap(), "a lock is passed on before its data");
+        sleep(Duration::from_secs(3)).await;
+    }
+    machine.store_faults.clear();
+    machine.replace().await;
+    sleep(2 * WRITE_BACK).await;
+    assert!(second.try_lock().await.unwrap());
+    assert_eq!(second.size().await.unwrap(), 1_000_000);
+}
+
+/// The old descriptor fails for good, and a new one works.
+async fn lock_is_lost(job: &Job, is_replaced: bool) {
+    let inode = job.shared_file().await;
+    let machine = &job.machines[0];
+    let old = SimFile::open(machine, inode, WRITE).await.unwrap();
+    assert!(old.try_lock().await.unwrap());
+    old.write(0, b"old").await.unwrap();
+    if is_replaced {
+        machine.replace().await;
+    }
+    machine.set_frozen(true);
+    sleep(BEYOND_A_SESSION).await;
+    machine.set_frozen(false);
+    assert!(old.sync().await.is_err(), "a write has outlived its lock");
+    let new = SimFile::open(machine, inode, WRITE).await.unwrap();
+    assert!(new.try_lock().await.unwrap());
+    new.write(0, b"new").await.unwrap();
+    old.write(0, b"old").await.unwrap_err();
+    old.truncate(0).await.unwrap_err();
+    new.sync().await.unwrap();
+    assert_eq!(read_file(&job.observer, inode).await.unwrap(), b"new");
+}
+
+/// The file gets another name only if it is whole.
+async fn close_without_the_store(job: &Job) {
+    let inode = job.shared_file().await;
+    let machine = &job.machines[0];
+    let file = SimFile::open(machine, inode, OpenMode { staged: false, ..WRITE }).await.unwrap();
+    machine.store_faults.inject(StoreOperation::Put, Fault::Refuse, u32::MAX);
+    file.write(0, &vec![1; 1_000_000]).await.unwrap();
+    file.close().await.unwrap_err();
+    machine.store_faults.clear();
+    let is_published = machine.client().link(inode, InodeId::ROOT, &name("published")).await.is_ok();
+    assert_eq!(is_published, read_file(&job.observer, inode).await.unwrap().len() == 1_000_000);
+}
+
+/// Other shards go on, and the commit's reply is still there afterwards.
+async fn window_passes_an_unanswered_commit(job: &Job) {
+    let machine = &job.machines[0];
+    let meta = machine.client().meta().clone();
+    job.world.split(ShardId(0)).await;
+    job.world.wait_until_stable(job.world.nodes().len()).await;
+    let mut inode = job.shared_file().await;
+    while meta.shard(inode) == ShardId(0) {
+        inode = job.shared_file().await;
+    }
+    let file = SimFile::open(machine, inode, APPEND).await.unwrap();
+    file.write(0, b"once").await.unwrap();
+    machine.link.set(LinkState::LosesRepliesFor(inode));
+    sleep(BEYOND_A_SESSION).await;
+    for _ in 0..SESSION_WINDOW_OPS + 50 {
+        meta.setattr(InodeId::ROOT, Default::default(), None).await.unwrap();
+    }
+    meta.setattr(inode, Default::default(), None).await.unwrap_err();
+    machine.link.set(LinkState::Up);
+    file.sync().await.unwrap();
+    assert_eq!(file.read(0, 100).await.unwrap(), "once");
+    assert_eq!(read_file(&job.observer, inode).await.unwrap(), b"once");
+}
