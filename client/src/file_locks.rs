@@ -25,7 +25,7 @@ use pando_metaclient::mount_state::{MountState, Saved, StateKind, StateRecord};
 use pando_metaclient::{BootInstant, Meta};
 use pando_metrics::Wait;
 use pando_tasks::{Worker, WorkerGroup, WorkerKind};
-use pando_types::file_lock::{Lock, LockChange, LockReply, LockTable, Owner, WaitGraph};
+use pando_types::file_lock::{Flavour, Lock, LockChange, LockReply, LockTable, Owner, WaitGraph};
 use pando_types::limits::LOCKS_PER_FILE_MAX;
 use pando_types::{Errno, ErrorKind, FsError, InodeId, SessionId, ShardId};
 use parking_lot::Mutex;
@@ -104,6 +104,8 @@ struct LockedFile {
 struct FileLockState {
     /// The locks of this client's programs. The session in them is always [`SessionId::LEADER`].
     table: LockTable,
+    /// The locks of ended sessions that their programs have not released yet.
+    lost: LockTable,
     /// The session that holds the locks.
     session: Option<SessionId>,
     /// Whether this client is the file's home and grants its locks locally.
@@ -148,19 +150,43 @@ impl FileLockState {
 
     fn lose(&mut self) {
         self.home = false;
-        if !std::mem::take(&mut self.table).is_empty() {
+        let table = std::mem::take(&mut self.table);
+        for lock in table.locks() {
+            self.lost.take(*lock);
+        }
+        if !table.is_empty() {
             tracing::warn!("file locks were lost: this client's session expired at the metadata servers");
         }
     }
+
+    /// Refuses to upgrade a lost read lock, because its owner would write on top of stale data.
+    fn check_upgrade(&self, wanted: &Lock) -> Result<(), FsError> {
+        let is_lost_read = |lost: &Lock| lost.owner == wanted.owner && !lost.exclusive;
+        if wanted.exclusive && wanted.flavour == Flavour::Range && self.lost.locks().iter().any(is_lost_read) {
+            return Err(FsError::unavailable("a read lock was lost with the mount's session; unlock the file first"));
+        }
+        Ok(())
+    }
+
+    /// Whether there is an exclusive lock that is held, and one that is lost.
+    fn exclusive_locks(&self) -> [bool; 2] {
+        [&self.table, &self.lost].map(|table| has_exclusive(table.locks()))
+    }
+}
+
+fn has_exclusive(locks: &[Lock]) -> bool {
+    locks.iter().any(|lock| lock.exclusive)
 }
 
 impl LockedFile {
     fn with<T>(&self, visit: impl FnOnce(&mut FileLockState) -> T) -> T {
         let mut state = self.state.lock();
-        let had_locks = !state.table.is_empty();
+        let [was_held, was_lost] = state.exclusive_locks();
         let result = visit(&mut state);
-        if had_locks && state.table.is_empty() {
-            self.open_files.note_unlocked(self.inode);
+        let [is_held, is_lost] = state.exclusive_locks();
+        if !is_held && (was_held || was_lost && !is_lost) {
+            // An unlock counts even if an older lost lock is still there.
+            self.open_files.note_lock_end(self.inode, was_lost || !is_lost);
         }
         if self.mount_state.is_enabled() {
             self.save(&mut state);
@@ -184,9 +210,9 @@ impl LockedFile {
 
     /// Releases a range locally. Returns false if the shard must release it.
     fn release_locally(&self, range: &Lock) -> bool {
-        let (done, any) = self.with(|state| match state.home {
-            true => (true, state.table.release(range)),
-            false => (!state.table.has(range), false),
+        let (done, any) = self.with(|state| {
+            state.lost.release(range);
+            if state.home { (true, state.table.release(range)) } else { (!state.table.has(range), false) }
         });
         if any {
             self.changed.notify_waiters();
@@ -221,7 +247,8 @@ impl Locks {
         for (saved, record) in self.meta.mount_state().inherit::<SavedLocks>()? {
             inherited.push(saved.clone());
             let SavedLocks { inode, session, home, locks } = saved;
-            if !self.meta.continues_session() || !home && locks.is_empty() {
+            let home = home && self.meta.continues_session();
+            if !home && locks.is_empty() {
                 continue;
             }
             let mut table = LockTable::default();
@@ -229,6 +256,9 @@ impl Locks {
                 table.take(lock);
             }
             *self.file(inode).state.lock() = FileLockState { table, session, home, record, ..FileLockState::default() };
+            if !self.meta.continues_session() {
+                self.file(inode).state.lock().lose();
+            }
             if home {
                 self.watch_shard(self.meta.shard(inode), None);
             }
@@ -241,7 +271,7 @@ impl Locks {
     pub(crate) fn fence_files(&self, inherited: &[SavedLocks]) {
         for saved in inherited {
             if let Some(session) = saved.session {
-                self.open_files.fence(saved.inode, session, !saved.locks.is_empty());
+                self.open_files.fence(saved.inode, session, has_exclusive(&saved.locks));
             }
         }
     }
@@ -292,9 +322,12 @@ impl Locks {
                     file.with(|state| {
                         state.set_session(session);
                         state.table.take(wanted);
-                    });
+                        state.check_upgrade(&wanted)
+                    })?;
                     self.open_files.prepare_for_lock(inode).await?;
-                    self.open_files.fence(inode, session, true);
+                    if wanted.exclusive {
+                        self.open_files.fence(inode, session, true);
+                    }
                     return Ok(Locking::Held { anew });
                 }
                 LockReply::Blocked(blocker) => return Ok(Locking::Blocked(self.to_local(blocker))),
@@ -331,6 +364,9 @@ impl Locks {
             if !state.home || !confirmed || state.session != self.meta.session() {
                 return None;
             }
+            if let Err(error) = state.check_upgrade(&wanted) {
+                return Some(Err(error));
+            }
             state.used = Some(BootInstant::now());
             if state.table.converts(&wanted) {
                 state.table.release(&wanted);
@@ -345,7 +381,9 @@ impl Locks {
             }
             let is_downgrade = state.table.has(&wanted) && !wanted.exclusive;
             state.table.take(wanted);
-            self.open_files.fence(inode, state.session.expect("a home has a session"), true);
+            if wanted.exclusive {
+                self.open_files.fence(inode, state.session.expect("a home has a session"), true);
+            }
             if is_downgrade {
                 file.changed.notify_waiters();
             }
@@ -373,7 +411,10 @@ impl Locks {
             .map_err(|error| FsError::unavailable(format!("data written under a lock is not saved yet: {error}")))?;
         match self.meta.change_lock(inode, LockChange::Release(range)).await {
             Err(error) if error.errno != Errno::ENOENT => return Err(error),
-            _ => file.with(|state| state.table.release(&range)),
+            _ => file.with(|state| {
+                state.lost.release(&range);
+                state.table.release(&range)
+            }),
         };
         file.changed.notify_waiters();
         Ok(())
@@ -446,7 +487,8 @@ impl Locks {
 
     /// Removes a file that has no state left, unless another call is using it.
     fn remove_if_unused(&self, inode: InodeId, file: &Arc<LockedFile>) {
-        let is_idle = |file: &LockedFile| file.with(|state| !state.home && state.table.is_empty());
+        let is_idle =
+            |file: &LockedFile| file.with(|state| !state.home && state.table.is_empty() && state.lost.is_empty());
         if is_idle(file) {
             // The two references are the table's and the caller's.
             self.files.remove_if(&inode, |_, file| Arc::strong_count(file) <= 2 && is_idle(file));

@@ -167,6 +167,10 @@ impl Files {
     }
 
     async fn commit_and_report(self: &Arc<Self>, file: &Arc<OpenFile>) -> Result<(), FsError> {
+        // Its loss is recorded, so an unmount need not wait for its shard.
+        if file.with(|state| state.is_abandoned()) {
+            return Ok(());
+        }
         // An earlier failure is not reported if this attempt may still save all bytes.
         if !self.table.is_closing(file.inode)
             && let Err(error) = file.report_failure(&file.reported_by_name)

@@ -11,17 +11,18 @@ use crate::file::open_file::OpenFile;
 use crate::file::state::fence::LockFence;
 
 impl Files {
-    /// Records that a session holds a lock on the file, or has held one.
+    /// Records that a session holds an exclusive lock on the file, or has held one.
     pub(crate) fn fence(&self, inode: InodeId, session: SessionId, is_held: bool) {
-        let fence = LockFence { session, is_held, last_handle: self.last_handle() };
+        let fence = LockFence { session, is_held };
         self.table.with(inode, |file| file.with(|state| state.set_fence(fence)));
     }
 
-    /// Records that the last lock on a file was released or lost.
-    pub(crate) fn note_unlocked(&self, inode: InodeId) {
-        if let Some(file) = self.table.find(inode) {
-            file.with(|state| state.mark_unlocked(self.metadata.session()));
-            self.check_fence(&file).ok();
+    /// Records that a file has no exclusive lock any more, though a program may not know that.
+    pub(crate) fn note_lock_end(&self, inode: InodeId, is_released: bool) {
+        let Some(file) = self.table.find(inode) else { return };
+        self.check_fence(&file).ok();
+        if is_released {
+            file.with(|state| state.mark_unlocked());
         }
     }
 

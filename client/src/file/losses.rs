@@ -224,6 +224,9 @@ impl Files {
         }
         // A running commit of this client would look like that of another.
         let file = self.table.find(inode);
+        if file.as_ref().is_some_and(|file| file.with(|state| state.is_abandoned())) {
+            return Ok(Some(lost_bytes()));
+        }
         let _commit_lock = match &file {
             Some(file) => Some(file.committing.lock().await),
             None => None,

@@ -62,11 +62,14 @@ async fn unanswered_commit_ends_without_a_call_and_is_not_repeated_after_a_faile
         setup.server.unanswered.lock().unwrap().push(is_applied);
         assert!(setup.files.flush(handle).await.is_err());
         if is_closed {
+            setup.server.hides_fates.store(true, Ordering::Relaxed);
             setup.files.release(handle).await;
+            assert_eq!(setup.files.commit_all(|_| true).await, Ok(()));
+            assert!(setup.files.refuse_lost(InodeId(1)).await.is_err());
+            setup.server.hides_fates.store(false, Ordering::Relaxed);
         }
         eventually("the commit ends", async || !setup.files.is_ahead(InodeId(1))).await;
-        let is_lost = is_closed && !is_applied;
-        assert_eq!(setup.server.inline_of(InodeId(1)).is_empty(), is_lost);
-        assert_eq!(setup.files.refuse_lost(InodeId(1)).await.is_err(), is_lost);
+        assert_eq!(setup.server.inline_of(InodeId(1)).is_empty(), is_closed && !is_applied);
+        assert_eq!(setup.files.refuse_lost(InodeId(1)).await.is_err(), is_closed);
     }
 }

@@ -236,6 +236,7 @@ impl Files {
             self.prepare_for_writer(&file).await?;
         }
         if mode.truncate {
+            file.with(|state| state.check_no_lost_lock())?;
             self.empty(&file, mode.kill_privileges);
         }
         Ok(self.opened(guard, file, mode))
@@ -322,7 +323,7 @@ impl Files {
             // The failure is logged. There is no handle left to report it to.
             let _ = Box::pin(self.commit(&file)).await;
         }
-        // Before the shard's answer, nobody knows which of the changes the file lacks.
+        // A commit that is applied after the loss must not pass for a repair by another client.
         if file.is_failing() && self.table.if_last_open(inode, || file.with(FileState::abandon)) {
             self.commit_after_close(&file, None);
         }

@@ -107,6 +107,8 @@ pub(crate) struct FileState {
     fence: Option<LockFence>,
     /// The handles up to this one were open under a lock that is lost, and must not write.
     last_fenced_handle: Option<HandleId>,
+    /// A program still relies on that lock, and may open the file again. So no handle may write.
+    has_lost_lock: bool,
     sequence: u64,
     unused: Option<mpsc::Sender<SegmentId>>,
     /// When the oldest and newest uncommitted changes were made.
@@ -149,6 +151,7 @@ impl FileState {
             is_abandoned: false,
             fence: None,
             last_fenced_handle: None,
+            has_lost_lock: false,
             sequence: 0,
             unused,
             changed: None,

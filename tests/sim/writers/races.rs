@@ -4,13 +4,15 @@ use std::time::Duration;
 
 use pando_client::OpenMode;
 use pando_segments::{Fault, StoreOperation};
+use pando_types::file_lock::{Flavour, Lock, Owner};
 use pando_types::limits::SESSION_WINDOW_OPS;
-use pando_types::{InodeId, ShardId};
+use pando_types::{InodeId, SessionId, ShardId};
 use tokio::time::sleep;
 
 use super::file::{SimFile, WRITE, read_file};
 use super::job::{Job, name};
 use super::link::LinkState;
+use super::machine::Machine;
 
 const APPEND: OpenMode = OpenMode { append: true, ..WRITE };
 /// Write-back has sent a commit by then.
@@ -29,6 +31,8 @@ pub async fn run_all(job: &Job) {
     for is_replaced in [false, true] {
         lock_is_lost(job, is_replaced).await;
     }
+    lock_of_a_parent_process_is_lost(job).await;
+    read_lock_is_lost(job).await;
     close_without_the_store(job).await;
     window_passes_an_unanswered_commit(job).await;
 }
@@ -85,9 +89,7 @@ async fn lock_is_lost(job: &Job, is_replaced: bool) {
     if is_replaced {
         machine.replace().await;
     }
-    machine.set_frozen(true);
-    sleep(BEYOND_A_SESSION).await;
-    machine.set_frozen(false);
+    expire_session(machine).await;
     assert!(old.sync().await.is_err(), "a write has outlived its lock");
     let new = SimFile::open(machine, inode, WRITE).await.unwrap();
     assert!(new.try_lock().await.unwrap());
@@ -96,6 +98,47 @@ async fn lock_is_lost(job: &Job, is_replaced: bool) {
     old.truncate(0).await.unwrap_err();
     new.sync().await.unwrap();
     assert_eq!(read_file(&job.observer, inode).await.unwrap(), b"new");
+}
+
+async fn expire_session(machine: &Machine) {
+    machine.set_frozen(true);
+    sleep(BEYOND_A_SESSION).await;
+    machine.set_frozen(false);
+}
+
+/// As in `flock FILE program`, where the program opens the file itself.
+async fn lock_of_a_parent_process_is_lost(job: &Job) {
+    let inode = job.shared_file().await;
+    let machine = &job.machines[0];
+    let parent = SimFile::open(machine, inode, WRITE).await.unwrap();
+    assert!(parent.try_lock().await.unwrap());
+    let early = SimFile::open(machine, inode, WRITE).await.unwrap();
+    expire_session(machine).await;
+    sleep(WRITE_BACK).await;
+    let late = SimFile::open(machine, inode, WRITE).await.unwrap();
+    early.write(0, b"x").await.unwrap_err();
+    late.write(0, b"x").await.unwrap_err();
+    assert!(SimFile::open(machine, inode, OpenMode { truncate: true, ..WRITE }).await.is_err());
+    parent.unlock().await;
+    late.write(0, b"x").await.unwrap();
+    late.sync().await.unwrap();
+}
+
+/// That stops no other program's writes, but its owner cannot upgrade it.
+async fn read_lock_is_lost(job: &Job) {
+    let inode = job.shared_file().await;
+    let machine = &job.machines[0];
+    let log = SimFile::open(machine, inode, APPEND).await.unwrap();
+    let locks = machine.client().locks().clone();
+    let owner = Owner { session: SessionId::LEADER, id: 0 };
+    let read = Lock { owner, flavour: Flavour::Range, start: 0, end: 9, exclusive: false, pid: 1 };
+    locks.take(inode, read).await.unwrap();
+    log.write(0, b"line").await.unwrap();
+    expire_session(machine).await;
+    log.sync().await.unwrap();
+    locks.take(inode, Lock { exclusive: true, ..read }).await.unwrap_err();
+    locks.release(inode, read).await.unwrap();
+    locks.take(inode, Lock { exclusive: true, ..read }).await.unwrap();
 }
 
 /// The file gets another name only if it is whole.

@@ -1,4 +1,4 @@
-//! Binds the changes that are made under a file lock to the session that holds the lock.
+//! Binds the changes that are made under an exclusive file lock to the session that holds it.
 //!
 //! A lock is lost only with its session, and the shard refuses the commands of an ended session.
 //! Invariant: a fence ends only when its changes are committed or dropped.
@@ -13,12 +13,10 @@ pub(crate) struct LockFence {
     pub(crate) session: SessionId,
     /// False after the last unlock, while changes from before it are uncommitted.
     pub(crate) is_held: bool,
-    /// The newest handle when the latest lock was granted.
-    pub(crate) last_handle: HandleId,
 }
 
 pub(crate) fn lost_lock() -> FsError {
-    FsError::unavailable("the lock on this file was lost with the mount's session; open the file and lock it again")
+    FsError::unavailable("the lock on this file was lost with the mount's session; close the file, and lock it again")
 }
 
 impl FileState {
@@ -31,14 +29,16 @@ impl FileState {
         // A new lock must not let the changes under a lost one through.
         let session = self.fence().unwrap_or(fence.session);
         self.fence = Some(LockFence { session, ..fence });
+        self.has_lost_lock = false;
         self.drop_unneeded_fence();
     }
 
-    /// Records that the file has no more locks. If their session is not `live`, they were lost.
-    pub(crate) fn mark_unlocked(&mut self, live: Option<SessionId>) {
-        if let Some(fence) = self.fence.as_mut().filter(|fence| Some(fence.session) == live) {
+    /// Records that the programs have released their last exclusive lock.
+    pub(crate) fn mark_unlocked(&mut self) {
+        if let Some(fence) = &mut self.fence {
             fence.is_held = false;
         }
+        self.has_lost_lock = false;
         self.drop_unneeded_fence();
     }
 
@@ -56,17 +56,20 @@ impl FileState {
             return Ok(());
         }
         let Some(fence) = self.fence.take_if(|fence| Some(fence.session) != live) else { return Ok(()) };
+        self.last_fenced_handle = Some(last_handle);
+        self.has_lost_lock = fence.is_held;
         if self.is_clean() {
-            self.last_fenced_handle = Some(fence.last_handle);
             return Ok(());
         }
-        // A later handle may have written too, and would now leave a hole.
-        self.last_fenced_handle = Some(last_handle);
         self.discard(lost_lock());
         Err(lost_lock())
     }
 
     pub(crate) fn check_not_fenced(&self, handle: HandleId) -> Result<(), FsError> {
-        if Some(handle) <= self.last_fenced_handle { Err(lost_lock()) } else { Ok(()) }
+        if Some(handle) <= self.last_fenced_handle { Err(lost_lock()) } else { self.check_no_lost_lock() }
+    }
+
+    pub(crate) fn check_no_lost_lock(&self) -> Result<(), FsError> {
+        if self.has_lost_lock { Err(lost_lock()) } else { Ok(()) }
     }
 }

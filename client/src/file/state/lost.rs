@@ -19,11 +19,14 @@ impl FileState {
         self.lost = true;
     }
 
-    /// At a failed last close: gives up all that the active commit does not save. Sent much later,
-    /// it could overwrite the work of a job that was restarted elsewhere. Returns false if no
-    /// commit is active.
+    /// At a failed last close: records the changes as lost, and only awaits the end of the active
+    /// commit. Sent much later, they could overwrite the work of a job that was restarted
+    /// elsewhere. Returns false if no commit is active.
     pub(crate) fn abandon(&mut self) -> bool {
         self.is_abandoned = self.active.is_some();
+        if self.is_abandoned {
+            self.record_loss(losses::lost_bytes());
+        }
         self.is_abandoned
     }
 

@@ -55,6 +55,9 @@ impl Files {
         size: Option<u64>,
         handle: Option<&FileHandle>,
     ) -> Result<SetResult, FsError> {
+        if size.is_some() {
+            file.with(|state| state.check_no_lost_lock())?;
+        }
         let by_handle = size.is_some() && handle.is_some();
         if file.is_clean() && !by_handle {
             return Ok(SetResult::SendToServer);
