@@ -1,5 +1,6 @@
 """The life of the feature worker: set up the tenants, take steps, and delete everything."""
 
+import contextlib
 import os
 import pickle
 import shutil
@@ -169,6 +170,10 @@ class FeatureWorker:
             shutil.rmtree(root / top)
         self.unmount()
         driver.log("empty the store")
+        # A worker that has ended during an upload leaves a file that `gc` deletes after an hour.
+        for unfinished in self._deployment.objects.glob("*/??/*#*"):
+            with contextlib.suppress(FileNotFoundError):
+                os.utime(unfinished, (0, 0))
         self._collect(0)
         driver.wait("an empty file system", self._expect_no_inodes)
         self._check_quotas()
