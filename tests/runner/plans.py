@@ -1,7 +1,7 @@
 """Decides which steps a run has: `./dev test`, its integrations, `./dev check`, or chosen tests.
 
 Invariants: a plan installs and builds only what its tests need. The plans `core` and `integrations`
-together have each test once, except those that need another machine.
+together have each test and seed once, except those that need another machine.
 """
 
 import os
@@ -19,6 +19,8 @@ from .steps import Plan, Step, lack
 
 # In `./dev check`, each scenario of the simulation runs this many seeds.
 CHECK_SEEDS = "2"
+# `./dev test` runs these seeds of each scenario, and its integrations the others.
+CORE_SEEDS = 2
 # These wait for no build.
 TEXT_LINTERS = ("fmt", "wording", "tidy", "ruff", "shellcheck", "mypy", "deny")
 LINTERS = (*TEXT_LINTERS, "clippy", "features")
@@ -180,6 +182,8 @@ def core(folder: Path) -> Plan:
     quiet, because a member that is slow for a second is passed over.
     """
     rust = {name: commands.nextest(name, _targets(name), folder) for name in RUST_SUITES}
+    seeds = {"PANDO_SEED_RANGE": f"1-{CORE_SEEDS}"}
+    rust["sim"] = commands.nextest("sim", _targets("sim"), folder, variables=seeds)
     python = _python_steps(Tier.CORE, folder)
     suites = _runnable(python)
     recovery = python.pop("recovery")
@@ -203,6 +207,18 @@ def core(folder: Path) -> Plan:
     ]
 
 
+def _further_seeds(folder: Path) -> list[Step]:
+    targets = _targets("sim")
+    tests = [test for test in search.rust_tests() if test.target in targets]
+    tests = [test for test in tests if search.seed_count(test) > CORE_SEEDS]
+    seeds = {"PANDO_SEED_RANGE": f"{CORE_SEEDS + 1}-{max(map(search.seed_count, tests))}"}
+    expression = _expression(tests, targets)
+    return [
+        replace(commands.build_tests(targets, folder), after=[BUILD]),
+        commands.nextest("sim", targets, folder, expression=expression, variables=seeds),
+    ]
+
+
 def integrations(folder: Path) -> Plan:
     """The lanes are as in `core`. The scripts install their own tools, so they can begin."""
     python = _python_steps(Tier.INTEGRATIONS, folder)
@@ -216,6 +232,7 @@ def integrations(folder: Path) -> Plan:
         [commands.build_program(module=True), *scripts.values()],
         [*setup, *_libraries(suites), *_libraries(suites, wheel=True), *python.values()],
         background,
+        _background(*_further_seeds(folder)),
     ]
 
 

@@ -16,6 +16,7 @@ from harness.suites import SUITES
 from package.shell import CHECKOUT
 
 TEST_FUNCTION = re.compile(r"^ *#\[(?:tokio::)?test\b.*\n(?: *#.*\n)* *(?:async )?fn (\w+)", re.M)
+SEED_COUNT = re.compile(r'run_seeds\("[^"]+", (\d+)\)')
 
 
 @dataclass(frozen=True, order=True)
@@ -107,6 +108,12 @@ def rust_tests() -> Sequence[RustTest]:
                 for function in TEST_FUNCTION.findall(file.read_text()):
                     tests.append(RustTest(target, str(file.relative_to(CHECKOUT)), function))
     return tests
+
+
+def seed_count(test: RustTest) -> int:
+    """The most seeds of any scenario that a test of the simulation runs."""
+    after_name = (CHECKOUT / test.file).read_text().partition(f"fn {test.function}(")[2]
+    return max(map(int, SEED_COUNT.findall(after_name.partition("\n}")[0])), default=1)
 
 
 def _python_names(body: list[ast.stmt], prefix: str) -> Iterator[str]:

@@ -95,8 +95,25 @@ def steps_of(*chosen):
     return [step for plan in chosen for lane in plan for step in lane]
 
 
+def simulation_of(plan):
+    (step,) = (step for step in steps_of(plan) if step.name == "sim")
+    return step
+
+
+def test_ci_has_every_seed_once(tmp_path):
+    further = simulation_of(plans.integrations(tmp_path))
+    assert simulation_of(plans.core(tmp_path)).variables["PANDO_SEED_RANGE"] == "1-2"
+    assert further.variables["PANDO_SEED_RANGE"] == "3-120"
+    text = "".join(file.read_text() for file in CHECKOUT.glob("tests/sim/**/*.rs"))
+    counts = re.findall(r"(?<!fn )run_seeds\([^;]*?(\w+)\);", text)
+    selected = further.command[further.command.index("-E") + 1].partition("::)(")[2].split("|")
+    assert len(selected) == sum(int(count) > 2 for count in counts)
+
+
 def test_ci_has_every_test_once(tmp_path):
     both = steps_of(plans.core(tmp_path), plans.integrations(tmp_path))
+    # The two plans divide the seeds of the simulation.
+    both.remove(simulation_of(plans.integrations(tmp_path)))
     filters = [step.command[step.command.index("-E") + 1] for step in both if "-E" in step.command]
     # tidy runs as a linter.
     binaries = ["pando-tidy::tidy", *re.findall(r"binary_id\(=(.*?)\)", " ".join(filters))]
