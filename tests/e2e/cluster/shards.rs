@@ -337,12 +337,16 @@ fn watch_renames(address: &str, files: usize, newest_first: bool, stop: &AtomicB
 }
 
 #[test]
-fn cluster_with_spare_nodes_splits_once_automatically() {
+fn cluster_with_spare_nodes_splits_until_each_node_has_a_shard() {
     needs::pando();
     let mut cluster = Cluster::start(6);
     let mount = cluster.mount();
     for n in 0..40 {
         fs::create_dir(mount.join(format!("dir{n}"))).unwrap();
+    }
+    // Each round of splits at most doubles the shards.
+    for count in [2, 4, 6] {
+        wait_for("further shards", DEADLINE, || (cluster.shards().len() >= count).then_some(()));
     }
     wait_for("a replica on each of six nodes", DEADLINE, || {
         let used: BTreeSet<u64> = cluster.shards().into_iter().flatten().collect();
@@ -352,7 +356,7 @@ fn cluster_with_spare_nodes_splits_once_automatically() {
     for n in 0..40 {
         fs::rename(mount.join(format!("dir{n}")), mount.join(format!("moved{n}"))).unwrap();
     }
-    assert_eq!(cluster.shards().len(), 2, "six nodes need only two shards");
+    assert_eq!(cluster.shards().len(), 6, "six idle nodes need only six shards");
     cluster.fsck();
 }
 
