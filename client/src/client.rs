@@ -18,6 +18,7 @@ mod remove_tree;
 mod snapshots;
 mod summary;
 mod take_over;
+mod uploads;
 mod uses;
 
 use std::path::Path;
@@ -31,6 +32,7 @@ use pando_metaclient::{Meta, Moment, Pool, RecallRegistration, Renamed};
 use pando_segments::{Environment, Store};
 use pando_types::caller::User;
 use pando_types::command::{AttrChange, Create, NewNode, Rename, RenameMode, XattrMode};
+use pando_types::damage::is_withdrawn_name;
 use pando_types::project::TenantName;
 use pando_types::request::{DirectoryPage, ReadDir, Totals};
 use pando_types::uses::NamedJob;
@@ -41,7 +43,7 @@ use tokio::sync::watch;
 use crate::cache::recent::Recent;
 pub use crate::file::Usage;
 use crate::file::handle::{HandleId, OpenMode, Opened};
-use crate::file::segments::Unstored;
+use crate::file::losses::LossEvent;
 use crate::file::segments::staging::StagingDisk;
 use crate::file::{Buffers, Files, Metadata};
 use crate::file_locks::Locks;
@@ -53,6 +55,7 @@ use crate::recalls::{ClientRecalls, Keeper};
 pub use config::{CacheNeed, ClientConfig};
 use config::{buffers, open_cache};
 pub use projects::DirectorySpace;
+use publishing::explain_damage;
 
 /// The capacity and usage of the file system.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -384,9 +387,12 @@ impl Client {
         if let Some(attr) = self.shared.files.set_pending(inode, &change, size, handle).await? {
             return Ok(attr);
         }
+        if size.is_some() {
+            self.shared.files.report_loss(inode).await?;
+        }
         let attr = self.namespace.setattr(inode, change, size).await?;
         if let Some(size) = size {
-            self.shared.files.losses.replace_range(inode, size, u64::MAX);
+            self.shared.files.losses.apply(inode, LossEvent::Replaced(size..u64::MAX));
         }
         Ok(self.with_local_changes(attr))
     }
@@ -449,9 +455,10 @@ impl Client {
     ) -> Result<Renamed, FsError> {
         self.check_no_panic()?;
         snapshots::check_rename(name, new_name)?;
-        self.prepare_rename(parent, name).await?;
+        let withdraws = parent == new_parent && mode != RenameMode::Exchange && is_withdrawn_name(new_name);
+        self.prepare_rename(parent, name, withdraws).await?;
         if mode == RenameMode::Exchange {
-            self.prepare_rename(new_parent, new_name).await?;
+            self.prepare_rename(new_parent, new_name, false).await?;
         }
         self.namespace.hints().forget(new_parent, new_name);
         let (old, new) = (name.clone(), new_name.clone());
@@ -459,6 +466,7 @@ impl Client {
         let renamed = self
             .with_room(|| self.namespace.rename(rename.clone()))
             .await
+            .map_err(|error| explain_damage(error, || Path::new(&self.namespace.path(parent)).join(name.to_string())))
             .inspect_err(|_| self.namespace.hints().forget(parent, name))?;
         match mode {
             RenameMode::Exchange => self.namespace.hints().forget(parent, name),
@@ -481,7 +489,8 @@ impl Client {
         self.check_no_panic()?;
         snapshots::check_link(name)?;
         self.prepare_file(inode).await?;
-        let attr = self.namespace.link(inode, parent, name).await?;
+        let linked = self.namespace.link(inode, parent, name).await;
+        let attr = linked.map_err(|error| explain_damage(error, || self.namespace.path(inode).into()))?;
         self.namespace.hints().record(parent, name, &attr);
         Ok(self.with_local_changes(attr))
     }
@@ -522,20 +531,6 @@ impl Client {
     pub async fn getxattr(&self, inode: InodeId, name: &XattrName) -> Result<Vec<u8>, FsError> {
         self.check_no_panic()?;
         self.namespace.getxattr(inode, name).await
-    }
-
-    /// Counts a file's committed bytes that are not in the store. Queries the store once per
-    /// segment.
-    pub async fn unstored(&self, inode: InodeId) -> Result<Unstored, FsError> {
-        self.check_no_panic()?;
-        self.shared.files.unstored(inode).await
-    }
-
-    /// Whether a file has bytes that a staging folder has yet to upload, or has lost. For a
-    /// directory: whether any file may have. Asks the store only about segments of such folders.
-    #[doc(hidden)]
-    pub fn awaits_upload(&self, inode: InodeId) -> BoxFuture<'_, Result<bool, FsError>> {
-        Box::pin(async move { self.shared.files.awaits_upload(&self.getattr(inode).await?).await })
     }
 
     /// Lets the reads of an open file make room in the local cache, however much the other files

@@ -6,7 +6,8 @@
 //!   reads them.
 //! - `segments.rs` reaches the object store and the staging disk, and `metadata.rs` the servers.
 //! - `receipt.rs` ties a file to its commit's id, and `fencing.rs` its writes to its file locks.
-//! - `losses.rs` remembers the files whose bytes had to be dropped.
+//! - `losses.rs` remembers the bytes that had to be dropped, and `damage.rs` tells their shards.
+//! - `claims.rs` and `garbage.rs` remove uploads that no commit needs.
 //! - `take_over.rs` passes open files to a mount's next process.
 //! - `reclaim.rs` frees memory, `projects.rs` keeps to byte limits, and `transfers.rs` limits the
 //!   bytes on their way to and from the store.
@@ -16,10 +17,13 @@
 //! Invariants: bytes are stored before their commit or travel with it, and are committed before
 //! fsync returns. Every buffer takes its memory from the budget.
 
+mod claims;
 mod commit;
+mod damage;
 mod fencing;
+mod garbage;
 pub(crate) mod handle;
-mod losses;
+pub(crate) mod losses;
 mod memory_wait;
 mod metadata;
 mod metrics;
@@ -35,6 +39,7 @@ pub(crate) mod segments;
 mod state;
 pub(crate) mod take_over;
 mod transfers;
+pub(crate) mod unstored;
 mod write;
 
 pub(crate) use metadata::{Committed, Metadata, OutgoingCommit};

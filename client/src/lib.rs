@@ -24,7 +24,6 @@ pub mod path;
 pub mod permission;
 #[doc(hidden)]
 pub mod protection;
-mod range_set;
 mod recalls;
 #[doc(hidden)]
 pub mod unnoted;
@@ -38,10 +37,10 @@ pub use cache::local::{LocalCache, LocalCopy};
 pub use client::{CacheNeed, Client, ClientConfig, DirectorySpace, Space, Usage};
 pub use file::BUFFER_BYTES_MIN;
 pub use file::handle::{HandleId, OpenMode, Opened, SeekTo};
-pub use file::segments::Unstored;
 pub use file::segments::staging::Staging;
 #[doc(hidden)]
 pub use file::take_over::{InheritedHandle, StoredFiles};
+pub use file::unstored::Unstored;
 pub use file_locks::{Locking, Locks};
 pub use group::config::CacheGroupConfig;
 pub use memory::is_limited;

@@ -29,8 +29,8 @@ use pando_types::caller::User;
 use pando_types::command::{AttrChange, CloneRange, Create, Rename, RenameMode, XattrMode};
 use pando_types::request::{BandwidthGrant, Content, DirectoryPage, LoggedBytes, ReadDir, TakeBandwidth};
 use pando_types::{
-    Attr, Errno, ErrorKind, Extent, FeatureLevel, FileKind, FileName, FsError, InodeId, ProjectId, SegmentId,
-    SessionId, ShardId, XattrName,
+    Attr, Errno, ErrorKind, Extent, FeatureLevel, FileKind, FileName, FileRange, FsError, InodeId, ProjectId,
+    SegmentId, SessionId, ShardId, XattrName,
 };
 
 use crate::file::receipt::{CommitReceipt, FileFate};
@@ -653,6 +653,40 @@ impl Metadata for Namespace {
 
     fn session(&self) -> Option<SessionId> {
         self.meta.session()
+    }
+
+    fn records_damage(&self) -> bool {
+        self.meta.level() >= FeatureLevel::DAMAGE
+    }
+
+    fn record_damage(&self, inode: InodeId, ranges: Vec<FileRange>) -> BoxFuture<'_, Result<Attr, FsError>> {
+        Box::pin(async move {
+            let _running = self.changes().of_inode(inode);
+            self.change_at_shard(inode, self.meta.record_damage(inode, ranges)).await
+        })
+    }
+
+    fn accept_damage(&self, inode: InodeId) -> BoxFuture<'_, Result<bool, FsError>> {
+        Box::pin(async move {
+            self.deliver_for(&[inode]).await;
+            match self.meta.accept_damage(inode).await {
+                Err(error) if error.errno == Errno::ENODATA => Ok(false),
+                accepted => accepted.map(|()| true),
+            }
+        })
+    }
+
+    fn count_damaged(&self, top: InodeId) -> BoxFuture<'_, Result<u64, FsError>> {
+        Box::pin(async move {
+            self.deliver_for(&[top]).await;
+            let mut count = 0;
+            self.meta.visit_damaged(top, |_| count += 1).await?;
+            Ok(count)
+        })
+    }
+
+    fn abandon_segments(&self, segments: Vec<SegmentId>) -> BoxFuture<'_, Result<(), FsError>> {
+        Box::pin(self.meta.abandon_segments(segments))
     }
 
     fn takes_logged(&self) -> bool {

@@ -4,6 +4,7 @@
 //! - `server`: settings, the data directory, start and shutdown.
 //! - `service`: passes each request to the module that handles it.
 //! - `backup`, `scrub`: restore points of all shards; reading stored segments to find damage.
+//! - `damage`: finds the damaged files below a directory; audits staged segments.
 //! - `tenants`: confines tenants to their trees; evicts sessions and revokes certificates.
 //! - `upgrade`, `store_move`: raising the feature level; changing to another object store.
 //! - `projects`: the table of projects, quotas over all shards, and moves between projects.
@@ -32,6 +33,7 @@ mod backup_upload;
 mod cluster;
 mod collect;
 mod cross_shard;
+mod damage;
 mod incarnation;
 mod leader;
 mod node;

@@ -28,6 +28,7 @@ pub(crate) mod backup_memory;
 pub(crate) mod cache_groups;
 pub(crate) mod client_workers;
 pub(crate) mod clock_survey;
+mod damage_work;
 pub(crate) mod disk_space;
 pub(crate) mod health;
 pub(crate) mod long_reads;
@@ -55,6 +56,7 @@ pub(crate) struct LocalNode {
     pub running: RunningReplicas,
     pub projects: project_memory::ProjectMemory,
     pub attached: attached::AttachedDirectories,
+    pub damage: damage_work::DamageWork,
     pub health: watch::Sender<Arc<health::ClusterHealth>>,
     /// The nodes whose disks are nearly full.
     pub nodes_low_on_space: watch::Sender<BTreeSet<NodeId>>,

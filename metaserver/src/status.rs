@@ -185,6 +185,7 @@ fn combine(
         problems: problems.texts(),
     };
     FullReport {
+        damaged_files: count_damaged(node, &cluster.shard_map, reports),
         cluster,
         problem_codes: problems.codes(),
         level: reports.values().map(|report| report.levels.present).max().unwrap_or(node.cluster.level.present()),
@@ -198,6 +199,15 @@ fn combine(
             points: reports.values().find_map(|report| report.backup.points),
         }),
     }
+}
+
+fn count_damaged(node: &LocalNode, map: &ShardMap, reports: &BTreeMap<NodeId, NodeReport>) -> Option<u64> {
+    if node.cluster.level.present() < FeatureLevel::DAMAGE {
+        return None;
+    }
+    let of_shard =
+        |shard: &Shard| Some(reports.get(&shard.leader?)?.damaged_files.get(&shard.id).copied().unwrap_or(0));
+    map.shards.iter().map(of_shard).sum()
 }
 
 /// Builds a substitute map from the Raft groups, for a node that cannot read the real one.

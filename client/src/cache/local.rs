@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use pando_types::limits::SEGMENT_BYTES_MAX;
-use pando_types::{Format, InodeId, SegmentId};
+use pando_types::{Format, InodeId, RangeSet, SegmentId};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
@@ -33,7 +33,6 @@ use tokio::task::spawn_blocking;
 use crate::cache::admission::{Admission, MissHistory};
 use crate::cache::incarnation::{self, ClusterHistory};
 use crate::cache::pages::ChecksummedFile;
-use crate::range_set::RangeSet;
 
 /// A smaller file gets no copy of its own, which would cost as much as it saves. The segment that
 /// it shares with other files is cached instead.

@@ -201,6 +201,7 @@ impl Client {
     ) -> Result<Option<u64>, FsError> {
         let Some((from, to)) = self.shared.files.clonable(from, to) else { return Ok(None) };
         self.shared.files.commit_inode(from).await?;
+        self.shared.files.report_loss(to).await?;
         let length = length.min(self.getattr(from).await?.size.saturating_sub(from_offset));
         if length < CLONE_BYTES_MIN {
             return Ok(None);

@@ -1,18 +1,36 @@
 //! Prepares the calls that publish a file: commits its bytes, and refuses one that has lost some.
 //!
-//! Not here: remembering the losses (`file/losses.rs`).
+//! Not here: the losses of other clients, which the shards refuse.
 //! Invariant: a loss is looked for after the commit, which may itself drop bytes.
 
 use std::ops::Range;
+use std::path::PathBuf;
 
 use pando_types::limits::ANCESTORS_PER_RENAME_MAX;
-use pando_types::{Errno, FileKind, FileName, FsError, InodeId};
+use pando_types::{Errno, ErrorKind, FileKind, FileName, FsError, InodeId};
 
 use super::Client;
+use crate::file::Metadata;
+
+/// Adds the reason if a shard has refused a rename or a link because of a damaged file.
+pub(super) fn explain_damage(error: FsError, source: impl FnOnce() -> PathBuf) -> FsError {
+    if error.kind != ErrorKind::User || error.errno != Errno::EIO {
+        return error;
+    }
+    let detail = "this file has lost bytes, or one below it; `pando damaged PATH` lists such files";
+    tracing::warn!(file = ?source(), "a call fails because {detail}");
+    FsError { detail: detail.into(), ..error }
+}
 
 impl Client {
-    /// Prepares the file with this name or, for a directory, every file below it.
-    pub(super) async fn prepare_rename(&self, parent: InodeId, name: &FileName) -> Result<(), FsError> {
+    /// Prepares the file with this name or, for a directory, every file below it. A directory
+    /// that the rename `withdraws` may have damaged files.
+    pub(super) async fn prepare_rename(
+        &self,
+        parent: InodeId,
+        name: &FileName,
+        withdraws: bool,
+    ) -> Result<(), FsError> {
         let files = &self.shared.files;
         if !files.any_uncommitted() && files.losses.is_empty() {
             return Ok(());
@@ -22,6 +40,9 @@ impl Client {
             return self.prepare_file(attr.inode).await;
         }
         files.commit_all(self.namespace.hints().may_be_below(attr.inode, self.meta().root())).await?;
+        if withdraws {
+            return Ok(());
+        }
         for inode in Box::pin(self.losses_below(attr.inode)).await? {
             Box::pin(files.refuse_lost(inode)).await?;
         }
@@ -61,18 +82,27 @@ impl Client {
         self.shared.files.record_unwritten(inode, range, error);
     }
 
-    /// Ends the loss of a file, whose user takes it as it is. ENODATA if it has none.
+    /// Like [`Client::accept_damage`], for bytes that this client has lost. It does not wait.
     pub fn accept_loss(&self, inode: InodeId) -> Result<(), FsError> {
         self.shared.files.accept_loss(inode)
     }
 
-    /// How many files at or below an inode lack bytes that were written through this client.
+    /// Ends the damage of a file, whose user takes it as it is. ENODATA if it has none.
+    pub async fn accept_damage(&self, inode: InodeId) -> Result<(), FsError> {
+        Box::pin(self.shared.files.accept_damage(inode)).await
+    }
+
+    /// How many files at or below an inode are damaged. Below feature level 4, only the losses of
+    /// this client count.
     pub async fn count_lost_files(&self, top: InodeId) -> Result<u64, FsError> {
         let mut count = 0;
         for inode in self.losses_below(top).await? {
             if self.shared.files.loss_of(inode).await?.is_some() {
                 count += 1;
             }
+        }
+        if self.namespace.records_damage() {
+            count = count.max(self.namespace.count_damaged(top).await?);
         }
         Ok(count)
     }

@@ -30,7 +30,8 @@ use tokio::sync::OwnedSemaphorePermit;
 use crate::detached::detached;
 use crate::file::Files;
 use crate::file::commit::packer::{AppliedCommit, CommitOutcome, CommitQueue};
-use crate::file::handle::HandleId;
+use crate::file::damage::{REPORT_WAIT_MAX, is_gone};
+use crate::file::handle::{FileHandle, HandleId};
 use crate::file::losses::lost_bytes;
 use crate::file::open_file::OpenFile;
 use crate::file::open_table::AfterClose;
@@ -73,6 +74,14 @@ impl Files {
         if !handle.mode.write {
             return Ok(());
         }
+        let flushed = self.flush_writer(&handle).await;
+        if flushed.is_err() {
+            Box::pin(self.report_before_error(&handle.file, true)).await;
+        }
+        flushed
+    }
+
+    async fn flush_writer(self: &Arc<Self>, handle: &FileHandle) -> Result<(), FsError> {
         let file = &handle.file;
         // The last close drops uncommitted bytes, so it tries again: the outage may be over.
         if let Err(error) = handle.report_failure()
@@ -80,11 +89,11 @@ impl Files {
         {
             return Err(error);
         }
-        file.with(|state| state.writes_are_complete(Some(id)));
+        file.with(|state| state.writes_are_complete(Some(handle.id)));
         if !file.is_clean() && !self.table.is_orphan(file.inode) && !self.close_later(file) {
             handle.mark_reported(self.commit(file).await)?;
         }
-        self.losses.check_writer(&handle)
+        self.losses.check_writer(handle.file.inode, handle.id)
     }
 
     /// Whether the bytes of a failed commit are all still here, and only a server was missing.
@@ -147,6 +156,14 @@ impl Files {
     /// See [`crate::Client::fsync`].
     pub(crate) async fn fsync(self: &Arc<Self>, id: HandleId) -> Result<(), FsError> {
         let handle = self.handle(id)?;
+        let synced = self.sync_handle(&handle).await;
+        if synced.is_err() {
+            Box::pin(self.report_before_error(&handle.file, false)).await;
+        }
+        synced
+    }
+
+    async fn sync_handle(self: &Arc<Self>, handle: &FileHandle) -> Result<(), FsError> {
         handle.report_failure()?;
         if !handle.file.is_clean() {
             // The kernel sends an fsync only after the running writes of the file have ended.
@@ -154,10 +171,10 @@ impl Files {
             handle.mark_reported(self.commit(&handle.file).await)?;
         }
         if handle.mode.write {
-            return self.losses.check_writer(&handle);
+            return self.losses.check_writer(handle.file.inode, handle.id);
         }
         // A handle that cannot write asks for the bytes of others, whenever they were written.
-        Box::pin(self.refuse_lost(handle.file.inode)).await
+        Box::pin(self.refuse_damaged(handle.file.inode)).await
     }
 
     /// Commits an inode if it has uncommitted changes. Called before an operation on its name.
@@ -222,6 +239,17 @@ impl Files {
                 );
             }
         }
+        for file in self.table.uncommitted().iter().filter(|file| !self.table.is_orphan(file.inode)) {
+            file.close(true);
+        }
+        if !matches!(tokio::time::timeout(REPORT_WAIT_MAX, self.report_losses()).await, Ok(Ok(()))) {
+            for inode in self.losses.unreported_files() {
+                tracing::error!(
+                    file = self.metadata.path(inode),
+                    "the servers do not know that this file has lost bytes"
+                );
+            }
+        }
         // A release that is waiting for a server would double the wait. The session's end follows.
         if !self.orphans.is_releasing() {
             self.orphans.flush(&*self.metadata).await.ok();
@@ -248,6 +276,7 @@ impl Files {
                 let inline_max = files.inline_mover.inline_max(file.inode);
                 files.settle_commit(&file).await?;
                 files.check_fence(&file)?;
+                files.report_loss(file.inode).await.inspect_err(|error| files.server_failed(&file, error))?;
                 if attempt > 0 || file.with(|state| state.inline_lacks_base(inline_max)) {
                     files.fetch_base(&file).await?;
                 }
@@ -385,11 +414,6 @@ impl Files {
         self.server_failed(file, &error);
         error
     }
-}
-
-/// Whether another client has removed the file.
-fn is_gone(error: &FsError) -> bool {
-    matches!(error.errno, Errno::ENOENT | Errno::ESTALE) && error.kind != ErrorKind::Stale
 }
 
 /// Whether the uncommitted bytes fit into a shared segment, and no upload of them has started.

@@ -10,7 +10,7 @@ use pando_tasks::Supervisor;
 use pando_types::command::{Commit, LoggedObject};
 use pando_types::foreign::ForeignObject;
 use pando_types::request::{BandwidthGrant, Content, LoggedBytes, TakeBandwidth};
-use pando_types::{Attr, Errno, Extent, FsError, InodeId, ProjectId, SegmentId, SessionId, ShardId};
+use pando_types::{Attr, Errno, Extent, FileRange, FsError, InodeId, ProjectId, SegmentId, SessionId, ShardId};
 
 use crate::file::receipt::{CommitReceipt, CommitSenders, FileFate};
 
@@ -51,6 +51,25 @@ pub(crate) trait Metadata: Send + Sync + 'static {
     }
     /// The session, unless it is known to have ended.
     fn session(&self) -> Option<SessionId>;
+    /// Whether the shards record damaged files. The next three calls are made only then.
+    fn records_damage(&self) -> bool {
+        false
+    }
+    fn record_damage(&self, _inode: InodeId, _ranges: Vec<FileRange>) -> BoxFuture<'_, Result<Attr, FsError>> {
+        unreachable!("damage is not recorded")
+    }
+    /// Returns whether the file was damaged.
+    fn accept_damage(&self, _inode: InodeId) -> BoxFuture<'_, Result<bool, FsError>> {
+        unreachable!("damage is not recorded")
+    }
+    /// The damaged files at or below an inode.
+    fn count_damaged(&self, _top: InodeId) -> BoxFuture<'_, Result<u64, FsError>> {
+        unreachable!("damage is not recorded")
+    }
+    /// See [`pando_metaclient::Meta::abandon_segments`].
+    fn abandon_segments(&self, _segments: Vec<SegmentId>) -> BoxFuture<'_, Result<(), FsError>> {
+        Box::pin(async { Ok(()) })
+    }
     /// Whether the servers take segments through their log.
     fn takes_logged(&self) -> bool {
         false

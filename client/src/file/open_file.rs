@@ -12,7 +12,7 @@ use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
 use crate::cache::admission::Admission;
-use crate::file::losses::lost_bytes;
+use crate::file::losses::{Losses, lost_bytes};
 use crate::file::read::local_cache::CachedCopy;
 use crate::file::read::prefetch::ReadStreams;
 use crate::file::state::FileState;
@@ -45,6 +45,7 @@ pub(crate) struct OpenFile {
     /// The number of the client's files that have uncommitted changes.
     uncommitted: Arc<AtomicUsize>,
     mount_state: MountState,
+    losses: Arc<Losses>,
     /// Locked after `state`.
     record: Mutex<FileRecord>,
 }
@@ -75,6 +76,7 @@ impl OpenFile {
         state: FileState,
         uncommitted: Arc<AtomicUsize>,
         mount_state: MountState,
+        losses: Arc<Losses>,
     ) -> OpenFile {
         OpenFile {
             inode,
@@ -93,6 +95,7 @@ impl OpenFile {
             counted: AtomicBool::new(false),
             uncommitted,
             mount_state,
+            losses,
             record: Mutex::default(),
         }
     }
@@ -101,6 +104,7 @@ impl OpenFile {
     pub(crate) fn with<T>(&self, act: impl FnOnce(&mut FileState) -> T) -> T {
         let mut state = self.lock();
         let result = act(&mut state);
+        state.events.drain(..).for_each(|event| self.losses.apply(self.inode, event));
         let uncommitted = !state.is_clean() || state.lost;
         if self.counted.swap(uncommitted, Ordering::Relaxed) != uncommitted {
             match uncommitted {
@@ -149,10 +153,9 @@ impl OpenFile {
 
     /// Continues the changes of a predecessor. Its record stays until a commit begins, or until
     /// [`Self::withdraw_stored_changes`].
-    pub(crate) fn inherit(&self, stored: StoredChanges, directory: Option<InodeId>, record: StateRecord) {
+    pub(crate) fn inherit(&self, record: StateRecord, restore: impl FnOnce(&mut FileState)) {
         self.with(|state| {
-            state.inherit(stored);
-            state.directory = directory;
+            restore(state);
             *self.record.lock() = FileRecord { record, summary: state.uncommitted(), is_final: false };
         });
     }
@@ -224,10 +227,10 @@ impl OpenFile {
     /// The last handle is closed, so the changes that are still uncommitted are lost.
     pub(crate) fn close(&self, has_name: bool) {
         if !has_name {
-            self.lock().forget_loss();
+            self.losses.forget(self.inode);
         } else if !self.is_clean() {
             let error = self.last_failure();
-            self.lock().record_loss(error);
+            self.with(|state| state.record_loss(error));
         }
         *self.record.lock() = FileRecord { is_final: true, ..FileRecord::default() };
     }

@@ -14,12 +14,13 @@ use pando_metaclient::clock::now;
 use pando_metaclient::mount_state::MountState;
 use pando_segments::Store;
 use pando_tasks::{WorkerGroup, WorkerKind};
-use pando_types::{Attr, Errno, ErrorKind, FileKind, FsError, InodeId, SegmentId, SessionId};
+use pando_types::{Attr, Errno, ErrorKind, FileKind, FsError, InodeId, SessionId};
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{Semaphore, watch};
 
 use crate::cache::local::DiskCache;
 use crate::cache::recent::Recent;
+use crate::file::claims::SegmentClaims;
 use crate::file::commit::inline_mover::InlineMover;
 use crate::file::commit::packer::Packer;
 use crate::file::commit::writeback;
@@ -36,7 +37,7 @@ use crate::file::segments::Segments;
 use crate::file::segments::staging::{StagingArea, StagingDisk};
 use crate::file::state::FileState;
 use crate::file::transfers::TransferWindow;
-use crate::file::{metrics, orphans, reclaim, segments};
+use crate::file::{damage, garbage, metrics, orphans, reclaim};
 use crate::memory::budget::Budget;
 use crate::memory::host::SampleLog;
 use crate::memory::pressure::{Level, MemorySignals};
@@ -59,8 +60,6 @@ const FAR_SMALL_BLOCKS_UNTIL: u64 = 1 << 30;
 const CLOSED_MAX: u32 = 1024;
 /// For this many files, the client remembers which version the kernel has cached.
 const KERNEL_VERSIONS_MAX: usize = 64 << 10;
-/// The limit of unused segments that wait for deletion. The server's collector deletes any others.
-const UNUSED_MAX: usize = 1024;
 
 /// The memory and local disk space that open files may use.
 #[derive(Default)]
@@ -122,7 +121,6 @@ pub(crate) struct Files {
     pub(super) chunks: Arc<ChunkCache>,
     /// The version of each file's pages that the kernel may still have.
     pub(super) kernel_versions: Recent<InodeId, u64>,
-    unused: mpsc::Sender<SegmentId>,
     pub(super) orphans: ClosedOrphans,
     pub(super) projects: ProjectAccounts,
     pub(super) uncommitted: Arc<AtomicUsize>,
@@ -140,7 +138,6 @@ impl Files {
     ) -> Arc<Files> {
         let buffer_bytes = buffers.bytes;
         let budget = Budget::new(buffer_bytes, buffer_bytes / READ_RESERVE);
-        let (unused, unused_queue) = mpsc::channel(UNUSED_MAX);
         let staging = buffers.staging.take();
         let traffic = Arc::<metrics::Traffic>::default();
         // Blocks are spilled only while they wait for an upload, so some must have to wait.
@@ -149,7 +146,8 @@ impl Files {
         let fetches = transfer_window(&store, buffer_bytes, NEAR_FETCHES);
         let area = |disk| StagingArea::start(disk, store.clone(), traffic.clone(), metadata.clone(), &budget);
         let staging = staging.map(area);
-        let segments = Segments::new(store, staging, traffic, metadata.clone());
+        let segments =
+            Segments::new(store, staging, traffic, metadata.clone(), SegmentClaims::new(buffers.state.clone()));
         let packer = Packer::new(metadata.clone(), segments.clone());
         let chunks = ChunkCache::new(budget.clone(), chunk_share(buffer_bytes));
         let last_handle = Arc::new(AtomicU64::new(buffers.state.first_number()));
@@ -178,17 +176,16 @@ impl Files {
             neighbours: Mutex::default(),
             chunks,
             kernel_versions: Recent::new(KERNEL_VERSIONS_MAX),
-            unused,
             orphans: ClosedOrphans::default(),
             projects: ProjectAccounts::default(),
             uncommitted: Arc::default(),
             overdue: DashMap::new(),
         });
-        files.start_workers(buffers, unused_queue);
+        files.start_workers(buffers);
         files
     }
 
-    fn start_workers(self: &Arc<Self>, buffers: Buffers, unused_queue: mpsc::Receiver<SegmentId>) {
+    fn start_workers(self: &Arc<Self>, buffers: Buffers) {
         let Buffers { bytes, sample_log, ignores_host, .. } = buffers;
         let files = Arc::downgrade(self);
         let workers = &self.workers;
@@ -199,8 +196,9 @@ impl Files {
         }
         workers.start(WorkerKind::BufferReclaim, |worker| reclaim::run(worker, files.clone()));
         workers.start(WorkerKind::WriteBack, |worker| writeback::run(worker, files.clone()));
-        workers
-            .start(WorkerKind::UnusedSegments, |worker| segments::delete_unused(worker, files.clone(), unused_queue));
+        workers.start(WorkerKind::UnusedSegments, |worker| garbage::delete_unused(worker, files.clone()));
+        workers.start(WorkerKind::AbandonedSegments, |worker| garbage::report_abandoned(worker, files.clone()));
+        workers.start(WorkerKind::LossReports, |worker| damage::run(worker, files.clone()));
         workers.start(WorkerKind::TransferReports, |worker| projects::run(worker, files.clone()));
         workers.start(WorkerKind::OrphanRelease, |worker| orphans::run(worker, files.clone()));
     }
@@ -237,7 +235,7 @@ impl Files {
         }
         if mode.truncate {
             file.with(|state| state.check_no_lost_lock())?;
-            self.empty(&file, mode.kill_privileges);
+            self.empty(&file, mode.kill_privileges).await?;
         }
         Ok(self.opened(guard, file, mode))
     }
@@ -272,18 +270,23 @@ impl Files {
 
     pub(super) fn new_file(&self, attr: Attr, new: bool) -> OpenFile {
         let inode = attr.inode;
-        let mut state = FileState::new(attr, new, &self.budget, Some(self.unused.clone()), self.losses.clone());
+        let mut state = FileState::new(attr, new, &self.budget);
         if self.segments.store.is_far() {
             state.large_blocks_from = FAR_SMALL_BLOCKS_UNTIL;
         }
-        OpenFile::new(inode, state, self.uncommitted.clone(), self.mount_state.clone())
+        OpenFile::new(inode, state, self.uncommitted.clone(), self.mount_state.clone(), self.losses.clone())
     }
 
-    fn empty(&self, file: &OpenFile, kill_privileges: bool) {
+    async fn empty(&self, file: &OpenFile, kill_privileges: bool) -> Result<(), FsError> {
+        let is_damaged = self.has_damage_beyond(file, 0).await?;
         file.with(|state| {
             state.truncate(0, now(), kill_privileges);
+            if is_damaged {
+                state.cut_at_end(now());
+            }
             state.touch(Instant::now());
         });
+        Ok(())
     }
 
     fn opened(&self, mut guard: OpenGuard<'_>, file: Arc<OpenFile>, mode: OpenMode) -> Opened {
@@ -323,7 +326,6 @@ impl Files {
             // The failure is logged. There is no handle left to report it to.
             let _ = Box::pin(self.commit(&file)).await;
         }
-        // A commit that is applied after the loss must not pass for a repair by another client.
         if file.is_failing() && self.table.if_last_open(inode, || file.with(FileState::abandon)) {
             self.commit_after_close(&file, None);
         }
@@ -331,6 +333,9 @@ impl Files {
             self.kernel_versions.remove(&inode);
         }
         self.leave(inode);
+        if self.losses.unreported(inode).is_some() {
+            Box::pin(self.report_before_error(&file, false)).await;
+        }
     }
 
     /// Logs that an upload or a commit failed, and records the error for every handle.

@@ -29,11 +29,10 @@ use std::time::Instant;
 use pando_types::command::AttrChange;
 use pando_types::limits::{BLOCK_BYTES_SMALL, SMALL_BLOCKS_UNTIL};
 use pando_types::request::Content;
-use pando_types::{Attr, Extent, InodeId, SegmentId, Timestamp};
-use tokio::sync::mpsc;
+use pando_types::{Attr, Extent, InodeId, Timestamp};
 
 use crate::file::handle::HandleId;
-use crate::file::losses::Losses;
+use crate::file::losses::LossEvent;
 use crate::file::receipt::CommitReceipt;
 use crate::file::state::appended::UnfinishedAppend;
 pub(crate) use crate::file::state::commit::{CommitScope, PreparedCommit};
@@ -110,12 +109,12 @@ pub(crate) struct FileState {
     /// A program still relies on that lock, and may open the file again. So no handle may write.
     has_lost_lock: bool,
     sequence: u64,
-    unused: Option<mpsc::Sender<SegmentId>>,
     /// When the oldest and newest uncommitted changes were made.
     pub(crate) changed: Option<(Instant, Instant)>,
     /// Pending bytes were lost: nothing more is committed until the file is emptied.
     pub(crate) lost: bool,
-    losses: Arc<Losses>,
+    /// What the last step has lost or replaced. Its caller takes these.
+    pub(crate) events: Vec<LossEvent>,
     /// The directory that has the file's name, if the file is written and that is known.
     pub(crate) directory: Option<InodeId>,
     /// A `close` has returned without waiting for the changes that are uncommitted now.
@@ -126,13 +125,7 @@ pub(crate) struct FileState {
 
 impl FileState {
     /// The content is unknown at first, unless the file is `new` and therefore empty.
-    pub(crate) fn new(
-        attr: Attr,
-        new: bool,
-        budget: &Arc<Budget>,
-        unused: Option<mpsc::Sender<SegmentId>>,
-        losses: Arc<Losses>,
-    ) -> FileState {
+    pub(crate) fn new(attr: Attr, new: bool, budget: &Arc<Budget>) -> FileState {
         let mut content = ContentMap::empty(attr.version);
         if !new {
             content.forget(attr.version);
@@ -153,10 +146,9 @@ impl FileState {
             last_fenced_handle: None,
             has_lost_lock: false,
             sequence: 0,
-            unused,
             changed: None,
             lost: false,
-            losses,
+            events: Vec::new(),
             directory: None,
             is_closed_early: false,
             large_blocks_from: SMALL_BLOCKS_UNTIL,
@@ -292,14 +284,14 @@ impl FileState {
         let end = offset + data.len() as u64;
         self.dirty.write(offset, data, grant);
         self.pending.write(end, now, kill_privileges);
-        self.losses.replace_range(self.inode, offset, end);
+        self.events.push(LossEvent::Replaced(offset..end));
     }
 
     /// Sets the size. A size of zero makes a file usable again after it has lost bytes.
     pub(crate) fn truncate(&mut self, size: u64, now: Timestamp, kill_privileges: bool) {
         self.lost &= size != 0;
         self.refusal = None;
-        self.losses.replace_range(self.inode, size, u64::MAX);
+        self.events.push(LossEvent::Replaced(size..u64::MAX));
         if size == self.size() && self.touches_appended(size) {
             return self.pending.write(0, now, kill_privileges);
         }
@@ -308,6 +300,14 @@ impl FileState {
         // The old size is unknown while a commit has no answer.
         let old = if self.unanswered().is_some() { u64::MAX } else { self.size() };
         self.pending.truncate(size, old, now, kill_privileges);
+    }
+
+    /// After a truncation of a damaged file: tells the shard of it even if the size stays, because
+    /// it ends the damage beyond.
+    pub(crate) fn cut_at_end(&mut self, now: Timestamp) {
+        if !self.touches_appended(u64::MAX) {
+            self.pending.truncate(self.size(), u64::MAX, now, false);
+        }
     }
 
     /// Punches a hole, without changing the size.
@@ -319,7 +319,7 @@ impl FileState {
         self.dirty.remove(from, to);
         self.sealed.remove(from, to);
         self.pending.punch(from, to, now, false);
-        self.losses.replace_range(self.inode, from, to);
+        self.events.push(LossEvent::Replaced(from..to));
     }
 
     /// Extends the file to `size` if it is shorter.
@@ -429,7 +429,7 @@ impl FileState {
             return None;
         }
         self.sequence += 1;
-        let block = SealedBlock::new(self.sequence, runs, grant, self.unused.clone());
+        let block = SealedBlock::new(self.sequence, runs, grant);
         self.sealed.insert(&block);
         Some(block)
     }

@@ -4,25 +4,25 @@
 //! Invariant: a handle that has lost changes never continues them, because it would leave a hole or
 //! mix old and new bytes. Only appending goes on, and its `fsync` and `close` report the loss.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Instant;
 
 use futures::future::try_join_all;
 use futures::stream::{self, StreamExt, TryStreamExt};
-use pando_types::{Attr, ErrorKind, FsError, InodeId};
+use pando_types::{ErrorKind, FsError, InodeId, RangeSet, SegmentId};
 use serde::{Deserialize, Serialize};
 use tokio::sync::OwnedMutexGuard;
 
 use crate::file::Files;
+use crate::file::claims::SegmentClaim;
+use crate::file::damage::REPORT_WAIT_MAX;
 use crate::file::handle::{FileHandle, HandleId, OpenMode};
-use crate::file::losses::{CommittedState, Loss, lost_bytes};
+use crate::file::losses::{Loss, LossEvent};
 use crate::file::open_file::{OpenFile, UncommittedFile};
 use crate::file::receipt::{CommitReceipt, FileFate};
 use crate::file::state::sealed::BlockStatus;
 use crate::file::state::uncommitted::{SavedReceipt, UncommittedKind, UncommittedSummary};
-use crate::range_set::RangeSet;
 
 /// The files that are opened again at once, well below a connection's limit of requests.
 const REOPENS_PARALLEL_MAX: usize = 128;
@@ -42,13 +42,20 @@ pub struct InheritedHandle {
 
 /// What the predecessor has left of one file.
 #[derive(Default)]
-pub(crate) struct InheritedFile {
+struct InheritedFile {
     handles: Vec<InheritedHandle>,
     /// The changes that were not handed over.
     missing: Option<UncommittedSummary>,
     /// The commit that has some or all of them.
     receipt: Option<CommitReceipt>,
     last_refused_handle: Option<HandleId>,
+}
+
+/// What the predecessor has left of all files.
+pub(crate) struct InheritedFiles {
+    files: BTreeMap<InodeId, InheritedFile>,
+    /// Its uploads that no handed-over change needs.
+    claims: BTreeMap<SegmentId, SegmentClaim>,
 }
 
 impl InheritedFile {
@@ -83,12 +90,10 @@ impl Drop for StoredFile {
 
 impl Files {
     /// Restores all that needs no server. The files count as open from here on.
-    pub(crate) async fn inherit(
-        &self,
-        handles: Vec<InheritedHandle>,
-    ) -> Result<HashMap<InodeId, InheritedFile>, FsError> {
+    pub(crate) async fn inherit(&self, handles: Vec<InheritedHandle>) -> Result<InheritedFiles, FsError> {
         self.losses.inherit()?;
-        let mut files: HashMap<InodeId, InheritedFile> = HashMap::new();
+        let mut claims = self.segments.claims.inherit()?;
+        let mut files: BTreeMap<InodeId, InheritedFile> = BTreeMap::new();
         for handle in handles {
             if handle.is_broken {
                 self.broken_handles.insert(handle.id);
@@ -108,22 +113,32 @@ impl Files {
             match stored {
                 Some(stored) if !inherited.handles.is_empty() => {
                     let (file, _) = self.table.file(inode, || self.new_file(stored.attr.clone(), false));
-                    file.inherit(stored, summary.directory, record);
+                    file.inherit(record, |state| {
+                        state.inherit(stored, &mut claims);
+                        state.directory = summary.directory;
+                        // An unreported loss may concern these changes.
+                        if let Some((_, error)) = self.losses.unreported(inode).zip(self.losses.error_of(inode)) {
+                            state.record_ranges(RangeSet::default(), error);
+                        }
+                    });
                 }
                 _ => inherited.missing = Some(summary),
             }
         }
         self.inherit_orphans()?;
-        Ok(files)
+        Ok(InheritedFiles { files, claims })
     }
 
     /// Fetches the content maps, records the losses, and makes the handles usable.
-    pub(crate) async fn reopen(&self, files: HashMap<InodeId, InheritedFile>) -> Result<(), FsError> {
+    pub(crate) async fn reopen(&self, InheritedFiles { files, claims }: InheritedFiles) -> Result<(), FsError> {
         let reopens = stream::iter(files).map(|(inode, file)| self.reopen_file(inode, file));
         reopens.buffer_unordered(REOPENS_PARALLEL_MAX).try_collect::<()>().await?;
         for file in self.table.all() {
             file.withdraw_stored_changes();
         }
+        drop(claims);
+        // The writers' next calls return only after this, and others may publish their files then.
+        tokio::time::timeout(REPORT_WAIT_MAX, self.report_losses()).await.ok();
         Ok(())
     }
 
@@ -146,7 +161,7 @@ impl Files {
         let directory = inherited.handles.first().and_then(|handle| handle.directory);
         if let Some(missing) = &mut inherited.missing {
             missing.directory = missing.directory.or(directory);
-            self.record_missing(missing, &page.attr);
+            self.record_missing(inode, missing);
         }
         if inherited.handles.is_empty() {
             return Ok(());
@@ -170,19 +185,10 @@ impl Files {
         self.leave(handle.inode);
     }
 
-    fn record_missing(&self, missing: &UncommittedSummary, attr: &Attr) {
-        tracing::error!(inode = attr.inode.0, from = missing.from, "a file has lost its unsaved bytes in the crash");
-        let mut ranges = RangeSet::default();
-        ranges.insert(missing.from, missing.to);
-        let loss = Loss {
-            ranges,
-            error: lost_bytes(),
-            time: Instant::now(),
-            committed: CommittedState::of(attr),
-            directory: missing.directory,
-            is_after_close: missing.is_closed_early,
-        };
-        self.losses.record(attr.inode, loss);
+    fn record_missing(&self, inode: InodeId, missing: &UncommittedSummary) {
+        tracing::error!(inode = inode.0, from = missing.from, "a file has lost its unsaved bytes in the crash");
+        let loss = Loss::new(RangeSet::from_iter([(missing.from, missing.to)]), missing.directory);
+        self.losses.apply(inode, LossEvent::Dropped(Loss { is_after_close: missing.is_closed_early, ..loss }));
     }
 
     /// See [`crate::Client::store_buffers`].

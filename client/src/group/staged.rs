@@ -56,6 +56,11 @@ impl CacheGroup {
         None
     }
 
+    /// Whether a member is not listed any more, or does not answer.
+    pub(crate) fn has_left(&self, member: MemberId) -> bool {
+        self.members().find(member).is_none_or(|peer| peer.has_failed())
+    }
+
     pub(crate) fn has_partner(&self) -> bool {
         self.members().partners.iter().any(|partner| !partner.has_failed())
     }

@@ -88,8 +88,9 @@ impl Namespace {
         if !is_free || kind == FileKind::Directory || rename.mode == RenameMode::Exchange {
             return None;
         }
-        // Checkpoints are published by a rename, so one of a file with bytes must be durable.
-        if kind == FileKind::File && self.getattr(inode).await.ok()?.size > 0 {
+        // Checkpoints are published by a rename, so one of a file with bytes must be durable. An
+        // empty file with a later version may be damaged, which only its shard knows.
+        if kind == FileKind::File && !self.getattr(inode).await.is_ok_and(|attr| attr.size == 0 && attr.version == 0) {
             return None;
         }
         let is_done = self.change_locally(&delegation, inode, || delegation.rename(rename, inode)).await;

@@ -293,6 +293,8 @@ mod cancel_test;
 #[cfg(test)]
 mod clone_test;
 #[cfg(test)]
+mod damage_test;
+#[cfg(test)]
 mod data_test;
 #[cfg(test)]
 mod delegation_test;

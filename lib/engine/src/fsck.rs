@@ -17,6 +17,7 @@ use crate::keys::{self, KeyKind, SHARD_SLOT, counter};
 use crate::kv::{KvError, View};
 
 mod bits;
+mod damage;
 mod inodes;
 mod names;
 mod owned;
@@ -189,6 +190,8 @@ impl<'v, V: View> Check<'v, V> {
             KeyKind::Retag => self.retag(InodeId(id), value)?,
             KeyKind::Detached => self.detached(InodeId(id), value)?,
             KeyKind::Foreign => self.foreign(key, value)?,
+            KeyKind::Damage => self.damage(InodeId(id), value)?,
+            KeyKind::DamageMark => self.damage_mark(key, value)?,
             KeyKind::Use => self.use_record(key, value)?,
             KeyKind::Note => self.note(InodeId(id), value)?,
             KeyKind::Logged => self.logged(key, value)?,

@@ -18,6 +18,8 @@ pub mod access_key;
 pub mod account;
 pub mod backlink;
 pub mod counter;
+pub mod damage;
+pub mod damage_mark;
 pub mod delegation;
 pub mod dentry;
 pub mod detached;
@@ -116,6 +118,10 @@ pub enum KeyKind {
     HomeSnapshot = 0x30,
     /// Which job has read or written in a directory.
     Use = 0x31,
+    /// The lost ranges of a file.
+    Damage = 0x32,
+    /// A file below a directory that may be damaged.
+    DamageMark = 0x33,
     /// Clock, generation, session counter and totals of a shard.
     State = 0x40,
     /// The mark of the last applied batch.
@@ -166,7 +172,7 @@ pub enum KeyKind {
 
 impl KeyKind {
     /// Every kind, in key order.
-    pub const ALL: [KeyKind; 47] = {
+    pub const ALL: [KeyKind; 49] = {
         use KeyKind::*;
         [
             Counter,
@@ -193,6 +199,8 @@ impl KeyKind {
             Logged,
             HomeSnapshot,
             Use,
+            Damage,
+            DamageMark,
             State,
             Applied,
             Session,
@@ -262,6 +270,8 @@ impl KeyKind {
             KeyKind::Foreign => Format::ForeignObject,
             KeyKind::Note => Format::Note,
             KeyKind::Use => Format::Use,
+            KeyKind::Damage => Format::Damage,
+            KeyKind::DamageMark => Format::DamageMark,
             KeyKind::Logged => Format::LoggedSegment,
             KeyKind::AccessKey => Format::AccessKey,
             KeyKind::SlotLink => Format::SlotLink,
@@ -370,8 +380,8 @@ mod tests {
             bytes,
             [
                 0x10, 0x11, 0x12, 0x13, 0x1e, 0x1f, 0x20, 0x21, 0x22, 0x23, 0x24, 0x25, 0x26, 0x27, 0x28, 0x29, 0x2a,
-                0x2b, 0x2c, 0x2d, 0x2e, 0x2f, 0x30, 0x31, 0x40, 0x41, 0x42, 0x43, 0x47, 0x48, 0x49, 0x4a, 0x4b, 0x4c,
-                0x4d, 0x4e, 0x4f, 0x50, 0x58, 0x59, 0x5a, 0x5b, 0x5c, 0x5d, 0x5e, 0x5f, 0x60
+                0x2b, 0x2c, 0x2d, 0x2e, 0x2f, 0x30, 0x31, 0x32, 0x33, 0x40, 0x41, 0x42, 0x43, 0x47, 0x48, 0x49, 0x4a,
+                0x4b, 0x4c, 0x4d, 0x4e, 0x4f, 0x50, 0x58, 0x59, 0x5a, 0x5b, 0x5c, 0x5d, 0x5e, 0x5f, 0x60
             ],
             "byte values are never reused"
         );

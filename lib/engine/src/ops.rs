@@ -21,6 +21,7 @@ mod border;
 mod clone;
 mod commit;
 mod create;
+mod damage;
 mod delegation;
 mod detach;
 mod divergence;
@@ -179,17 +180,16 @@ fn dispatch<V: View>(txn: &mut Txn<'_, V>, op: OpId, command: &Command) -> Resul
         Command::SetAttr { inode, change, size } => setattr::setattr(txn, *inode, change, *size),
         Command::Commit(commit) => commit::commit(txn, commit),
         Command::CommitLogged(files, object) => logged::commit(txn, files, object, commit::commit),
-        Command::Unlog { segments } => logged::unlog(txn, segments),
+        Command::Damage { inode, change } => damage::change(txn, *inode, change),
         Command::SetXattr { inode, name, value, mode } => xattr::set(txn, *inode, name, value, *mode),
         Command::RemoveXattr { inode, name } => xattr::remove(txn, *inode, name),
         Command::ReleaseOrphans { inodes } => orphan::release(txn, op.session, inodes),
         Command::Reclaim { inodes } => reclaim::reclaim(txn, inodes),
-        Command::ForgetSegments { segments } => segments::forget(txn, segments),
+        Command::ForgetSegments { .. } | Command::Unlog { .. }
+        | Command::AbandonSegments { .. } => change_segments(txn, command),
         Command::SetShardMap(map) => shard_map::set(txn, map),
-        Command::Prepare { intent, wants } => intent::prepare(txn, *intent, wants),
-        Command::Finish { intent, steps } => intent::finish(txn, *intent, steps),
-        Command::Abort { intent } => intent::abort(txn, *intent),
-        Command::Forget { intents } => intent::forget(txn, intents),
+        Command::Prepare { .. } | Command::Finish { .. } | Command::Abort { .. }
+        | Command::Forget { .. } => change_intents(txn, command),
         Command::PrepareDigest | Command::Thaw { .. } => Ok(Reply::Done),
         Command::Freeze { epoch, slot_count } => freeze::freeze(txn, *epoch, *slot_count),
         Command::LinkSlots { slot, links } => slot_links::add(txn, *slot, links),
@@ -265,6 +265,25 @@ fn change_sessions<V: View>(txn: &mut Txn<'_, V>, command: &Command) -> Result<R
         Command::SkipSessions { count } => Ok(session::skip(txn, *count)),
         Command::JoinSession { session } => session::join(txn, *session),
         Command::SweepSessions { sessions, folders } => session::sweep(txn, sessions, *folders),
+        _ => unreachable!("`dispatch` passes only these"),
+    }
+}
+
+fn change_segments<V: View>(txn: &mut Txn<'_, V>, command: &Command) -> Result<Reply, OpError> {
+    match command {
+        Command::ForgetSegments { segments } => segments::forget(txn, segments),
+        Command::Unlog { segments } => logged::unlog(txn, segments),
+        Command::AbandonSegments { segments, .. } => segments::abandon(txn, segments),
+        _ => unreachable!("`dispatch` passes only these"),
+    }
+}
+
+fn change_intents<V: View>(txn: &mut Txn<'_, V>, command: &Command) -> Result<Reply, OpError> {
+    match command {
+        Command::Prepare { intent, wants } => intent::prepare(txn, *intent, wants),
+        Command::Finish { intent, steps } => intent::finish(txn, *intent, steps),
+        Command::Abort { intent } => intent::abort(txn, *intent),
+        Command::Forget { intents } => intent::forget(txn, intents),
         _ => unreachable!("`dispatch` passes only these"),
     }
 }

@@ -5,9 +5,11 @@
 
 mod admin;
 mod ancestors;
+mod audit;
 mod changes;
 mod content;
 mod copies;
+mod damage;
 mod directory;
 mod file_lock;
 mod history;
@@ -34,9 +36,14 @@ pub use admin::{
     snapshots, staged, totals, unstored_sessions, usage,
 };
 pub use ancestors::ancestry;
+pub use audit::{SessionExtents, session_extents, session_segments, sessions_to_audit};
 pub use changes::changed_directories;
 pub use content::{content, readlink};
 pub use copies::copies;
+pub use damage::{
+    Ancestors, ancestors, damage_marks, damaged_among, damaged_count, damaged_files, file_damage, is_flagged,
+    next_marked_directory,
+};
 pub use directory::{dentry, lookup, names_upto, parent, readdir};
 pub use file_lock::file_locks;
 pub use history::{KnownPlaces, UnneededHistory, past_places, unneeded_history};

@@ -23,7 +23,7 @@ use crate::keys::inode::{self, Head, Inode};
 use crate::keys::shard::{self, ShardState};
 use crate::keys::slots::{self, Slots};
 use crate::keys::usage::{self, SlotUsage};
-use crate::keys::{counter, level, note, slot_link};
+use crate::keys::{after, counter, damage, damage_mark, level, note, slot_link};
 use crate::kv::{Batch, View};
 
 mod accounts;
@@ -320,6 +320,12 @@ impl<'v, V: View> Txn<'v, V> {
         self.count_removed_inode(id)?;
         if self.level >= FeatureLevel::NOTES && self.get(&note::key(id))?.is_some() {
             self.delete(note::key(id));
+        }
+        if head.is_damaged() {
+            let prefix = if head.is_dir() { damage_mark::prefix(id) } else { damage::key(id) };
+            for key in self.scan(&prefix, &after(&prefix), usize::MAX, |key, _| Ok(key.to_vec()))? {
+                self.delete(key);
+            }
         }
         let wrong = || Corrupt("there are more inodes than the total".into());
         self.state.inodes = self.state.inodes.checked_sub(1).ok_or_else(wrong)?;

@@ -15,6 +15,7 @@ pub mod checks;
 pub mod clone;
 mod commits;
 mod copies;
+mod damage;
 pub mod diff;
 mod file_locks;
 mod fragments;

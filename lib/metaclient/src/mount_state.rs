@@ -68,6 +68,9 @@ pub enum StateKind {
     StagingFolder = 22,
     StagedSegment = 23,
     DelayedUnlock = 24,
+    ReportedLoss = 25,
+    SegmentClaim = 26,
+    LostLock = 27,
 }
 
 /// The content of the records of one kind.

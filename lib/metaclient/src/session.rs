@@ -8,6 +8,7 @@
 //! shard found stale is never used again, so no shard registers it a second time.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
@@ -172,6 +173,12 @@ impl ClientSession {
         window.in_progress.insert(sequence);
         self.save(&mut window);
         Some(PendingOp { session: self.clone(), sequence })
+    }
+
+    /// The sequences from the first unacknowledged operation to the next one.
+    pub(crate) fn unacknowledged(&self) -> Range<u64> {
+        let window = self.lock();
+        window.acked()..window.next
     }
 
     /// Allocates a unique id for a segment of files in this slot.

@@ -81,6 +81,7 @@ worker_kinds! {
     BandwidthLimits "bandwidth-limits" PROMPT SHORT,
     ClockSurvey "clock-survey" PROMPT SHORT,
     CrossShardRecovery "cross-shard-recovery" SHARED SHORT,
+    DamageMarks "damage-marks" STEADY LONG,
     Fragments "fragments" SHARED LONG,
     Heartbeats "heartbeats" URGENT SHORT,
     MapAnnouncement "map-announcement" SHARED SHORT,
@@ -100,6 +101,7 @@ worker_kinds! {
     SnapshotCatchUp "snapshot-catch-up" PROMPT SHORT,
     SnapshotList "snapshot-list" PROMPT SHORT,
     SnapshotSchedules "snapshot-schedules" STEADY LONG,
+    StagingAudit "staging-audit" STEADY LONG,
     TenantTable "tenant-table" PROMPT SHORT,
     TreePurge "tree-purge" SHARED LONG,
 
@@ -117,10 +119,12 @@ worker_kinds! {
     SmallFileMoves "small-file-moves" PROMPT LONG,
 
     // A client.
+    AbandonedSegments "abandoned-segments" STEADY LONG,
     BufferReclaim "buffer-reclaim" URGENT SHORT,
     InlineMoves "inline-moves" PROMPT LONG,
     KeepAlive "keep-alive" STEADY SHORT,
     LockReturn "lock-return" PROMPT LONG,
+    LossReports "loss-reports" PROMPT LONG,
     MemoryPressure "memory-pressure" SHARED SHORT,
     OrphanRelease "orphan-release" PROMPT LONG,
     Recalls "recalls" URGENT SHORT,

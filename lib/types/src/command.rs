@@ -32,6 +32,7 @@ mod attachment;
 mod clone;
 mod commit;
 mod create;
+mod damage;
 pub mod delegation;
 mod facts;
 mod fallback;
@@ -45,6 +46,7 @@ mod validate;
 pub use self::clone::{CloneFiles, CloneRange};
 pub use self::commit::{Commit, CommitContent, FileCommit, LoggedObject, NewSegment};
 pub use self::create::{Create, NewNode};
+pub use self::damage::{DamageChange, DamageMark};
 pub use self::facts::{CommandFacts, HomeInodes, SentBy, Touches};
 pub use self::publish::{Expected, Publish, PublishedContent, PublishedFile};
 pub use self::rename::{Rename, RenameMode};
@@ -403,6 +405,16 @@ pub enum Command {
     /// change's reply, or ECANCELED if it was not applied and never will be. [`Reply::Stale`] if
     /// the shard no longer knows.
     Cancel { home: InodeId },
+    /// Changes what is known of the lost data of a file, or of the files below a directory.
+    Damage { inode: InodeId, change: DamageChange },
+    /// The sender will never commit these segments of its session, or has uploaded them after their
+    /// commit. Those without a record become dead. Reply: [`Reply::Done`].
+    AbandonSegments {
+        /// Any inode of the segments' slot.
+        home: InodeId,
+        /// At most [`crate::limits::SEGMENTS_PER_REQUEST_MAX`].
+        segments: Vec<SegmentId>,
+    },
 }
 
 /// Whether the attribute of a [`Command::SetXattr`] may or must exist.

@@ -83,6 +83,12 @@ impl FeatureLevel {
 
     /// A shard keeps the unacknowledged replies of a session that its client has not closed.
     pub const KEPT_REPLIES: FeatureLevel = FeatureLevel(4);
+    /// A shard records the data that its files have lost, and does not rename or link such files.
+    pub const DAMAGE: FeatureLevel = FeatureLevel(4);
+    /// The servers check the store for the staged segments of a session that has ended.
+    pub const STAGING_AUDITS: FeatureLevel = FeatureLevel(4);
+    /// A client hands the segments that it will not commit to the collector.
+    pub const ABANDONED_SEGMENTS: FeatureLevel = FeatureLevel(4);
 
     /// The oldest release that can run at this level, if this program knows the level.
     pub fn first_release(self) -> Option<Release> {

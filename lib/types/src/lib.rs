@@ -14,6 +14,7 @@ pub mod caller;
 pub mod codec;
 pub mod command;
 pub mod comparison;
+pub mod damage;
 pub mod epoch;
 pub mod error;
 pub mod extent;
@@ -36,6 +37,7 @@ pub mod pando_attributes;
 pub mod placement;
 pub mod problem;
 pub mod project;
+pub mod range_set;
 pub mod reach;
 pub mod report;
 pub mod request;
@@ -59,6 +61,7 @@ pub use ids::{InodeId, NodeId, OpId, RaftId, SegmentId, SessionId, ShardId, Slot
 pub use level::{FeatureLevel, Release};
 pub use name::{FileName, XattrName};
 pub use project::{ProjectId, Projects};
+pub use range_set::RangeSet;
 pub use snapshot::{NamedSnapshot, Schedule, Snapshot, Snapshots};
 
 /// The path under which version 0.1.0 exports [`file_lock`].

@@ -128,7 +128,7 @@ pub const HOST_NAME_BYTES_MAX: usize = 64;
 pub const CHANGE_CURSORS_PER_TENANT_MAX: usize = 64;
 /// Most sessions that have staged segments at the same time.
 pub const STAGED_SESSIONS_MAX: usize = 4096;
-/// Most sessions that are remembered for lost staged segments. Each `checkpoint prune` reads them.
+/// Most sessions that are remembered for lost staged segments, at feature level 3.
 pub const LOST_SESSIONS_MAX: usize = 1024;
 /// Longest description of a staging folder, in bytes.
 pub const STAGED_PLACE_BYTES_MAX: usize = 255;

@@ -32,6 +32,40 @@ pub const CACHE_GROUP: &str = "pando.cache_group";
 /// `1` if a staging folder has yet to upload bytes of this file, or else `0`. On a directory: bytes
 /// of any file in the file system.
 pub const UPLOADING: &str = "pando.uploading";
+/// On a directory: the [`UploadState`] of the files directly in it.
+pub const UPLOAD_STATE: &str = "pando.upload_state";
+
+/// Where the committed data of some files is, from the best case to the worst.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum UploadState {
+    Stored,
+    /// Some is staged, and this mount reads it from its own folder or from its cache group.
+    Reachable,
+    /// A read has to wait for another machine. The number changes as the upload advances.
+    Awaited(u64),
+    /// Some was lost with a staging disk.
+    Lost,
+}
+
+impl UploadState {
+    pub fn value(self) -> Vec<u8> {
+        match self {
+            UploadState::Stored => "stored".into(),
+            UploadState::Reachable => "reachable".into(),
+            UploadState::Awaited(progress) => format!("awaited {progress}").into(),
+            UploadState::Lost => "lost".into(),
+        }
+    }
+
+    pub fn parse(value: &[u8]) -> Option<UploadState> {
+        match str::from_utf8(value).ok()? {
+            "stored" => Some(UploadState::Stored),
+            "reachable" => Some(UploadState::Reachable),
+            "lost" => Some(UploadState::Lost),
+            other => number(other.strip_prefix("awaited ")?).map(UploadState::Awaited),
+        }
+    }
+}
 
 /// Reading `pando.warm.OFFSET.RUNNING_MS[.PIN_SECONDS]` of an open file warms a part of it in the
 /// cache group. See [`crate::cache_group::message::WarmOptions`].
@@ -91,7 +125,7 @@ pub enum PandoAttribute {
     Origin,
     /// On any file: the mount's [`RootUid`].
     RootUid,
-    /// On any file: how many files at or below it lack bytes that were written through this mount.
+    /// On any file: how many files at or below it are damaged.
     Lost,
 }
 

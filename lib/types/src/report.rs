@@ -46,6 +46,9 @@ pub struct NodeReport {
     /// The code of each of `problems`.
     #[serde(with = "Since::<3>")]
     pub problem_codes: Vec<String>,
+    /// The number of damaged files in each shard of `led` that has any.
+    #[serde(with = "Since::<4>")]
+    pub damaged_files: BTreeMap<ShardId, u64>,
 }
 
 /// Sums over one shard, or over all.
@@ -121,6 +124,9 @@ pub struct FullReport {
     /// The code of each of [`ClusterReport::problems`]. Use [`FullReport::set_problems`].
     #[serde(with = "Since::<3>")]
     pub problem_codes: Vec<String>,
+    /// `None` below the feature level that records damage, and while a shard has no leader.
+    #[serde(with = "Since::<4>")]
+    pub damaged_files: Option<u64>,
 }
 
 impl Deref for FullReport {

@@ -1,7 +1,8 @@
 //! The location of a staging folder, `HOST:PATH#ID`, as shard 0 records it for a session.
 //!
 //! A session that may have lost staged segments keeps its record, with `lost#ID` as location. No
-//! reader waits for such a session, but `checkpoint prune` still looks for its segments.
+//! reader waits for such a session, but `checkpoint prune` still looks for its segments. The record
+//! ends when an audit has found all of them in the store.
 
 use crate::limits::STAGED_PLACE_BYTES_MAX;
 

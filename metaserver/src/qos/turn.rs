@@ -76,6 +76,15 @@ pub(crate) async fn before_lock_search(leader: &Leader, caller: &Caller, inode: 
     take(leader, caller, || Demand::new(Some(inode), Work::Other(LOCK_SEARCH_SIZE))).await.map(drop)
 }
 
+/// The search may wait for other shards, so it holds no place in the scheduler.
+pub(crate) async fn before_damage_search(
+    leader: &Leader,
+    caller: &Caller,
+    top: Option<InodeId>,
+) -> Result<(), FsError> {
+    take(leader, caller, || Demand::new(top, Work::Other(1))).await.map(drop)
+}
+
 /// The turn of a page of changed directories.
 pub(crate) async fn of_changes_page<'a>(leader: &'a Leader, caller: &Caller) -> Result<Option<Turn<'a>>, FsError> {
     take(leader, caller, || Demand { urgency: Urgency::Bulk, ..Demand::new(None, Work::Other(CHANGES_PAGE_SIZE)) })

@@ -35,6 +35,7 @@ pub(super) fn is_change(entry: &LogEntry) -> bool {
                 | JoinSession { .. }
                 | CloseSession { .. }
                 | ExpireSession { .. }
+                | AbandonSegments { .. }
                 | Cancel { .. }
                 | Declare { .. }
                 | Lock { .. }

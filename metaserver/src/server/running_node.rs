@@ -126,6 +126,7 @@ impl RunningNode {
                 running,
                 projects: Default::default(),
                 attached: Default::default(),
+                damage: Default::default(),
                 health,
                 nodes_low_on_space,
                 disk_space,
@@ -180,6 +181,8 @@ impl RunningNode {
         workers.start(WorkerKind::TenantTable, |worker| tenants::follow_table(worker, node.clone()));
         workers
             .start(WorkerKind::RestorePoints, |worker| crate::backup::run(worker, node.clone(), backup_change.clone()));
+        workers.start(WorkerKind::DamageMarks, |worker| crate::damage::sweep::run(worker, node.clone()));
+        workers.start(WorkerKind::StagingAudit, |worker| crate::damage::audit::run(worker, node.clone()));
         workers.start(WorkerKind::Scrub, |worker| crate::scrub::run(worker, node.clone()));
         workers.start(WorkerKind::MapFetch, |worker| map::keep_current(worker, node.clone(), membership.seeds.clone()));
         workers.start(WorkerKind::AddressAnnouncement, |worker| join::announce(worker, node.clone(), membership));

@@ -121,6 +121,9 @@ fn add_figures(report: &FullReport, page: &mut Page) {
             root.staged.len() as u64,
         );
     }
+    if let Some(count) = report.damaged_files {
+        page.number("cluster_damaged_files", "Files that lack data which a write has accepted", count);
+    }
     if report.is_complete() {
         let figures = report.figures;
         page.number("cluster_bytes", "Bytes of all files", figures.totals.bytes);

@@ -3,27 +3,30 @@
 use futures::future::try_join_all;
 use pando_engine::read;
 use pando_types::caller::Caller;
+use pando_types::command::DamageChange;
 use pando_types::delegation::{Delivery, LocalChange};
 use pando_types::file_lock::Lock;
 use pando_types::foreign::ForeignObject;
 use pando_types::limits::{ANCESTORS_PER_RENAME_MAX, SHARDS_PER_REQUEST_MAX};
 use pando_types::request::{
-    ApplyChange, ChangesPage, FileRequest, FindBlocker, InodeRead, ListChanges, Response, Totals,
+    ApplyChange, ChangesPage, FileRequest, FindBlocker, FoundFiles, InodeRead, ListChanges, ListDamaged, Response,
+    Totals,
 };
 use pando_types::{
-    Command, Errno, FileName, FsError, InodeId, MapEpoch, NamedSnapshot, Reply, SegmentId, ShardId, Timestamp,
+    Command, Envelope, Errno, FileName, FsError, InodeId, MapEpoch, NamedSnapshot, Reply, SegmentId, ShardId, Timestamp,
 };
 
 use super::mount_summary::record_workers;
 use super::{answer, any_replica, cache_group, logged, node_poll, read_shard, session};
 use crate::cross_shard::removed;
 use crate::cross_shard::snapshots::at_home;
+use crate::leader::Leader;
 use crate::node::LocalNode;
 use crate::placement::slots;
 use crate::projects::{charge, nesting, room, settings, usage};
 use crate::qos::{bandwidth, turn};
 use crate::tenants::inodes::unused_id;
-use crate::{admission, cross_shard, scan};
+use crate::{admission, cross_shard, damage, scan};
 
 pub(super) async fn read_inode(
     node: &LocalNode,
@@ -79,6 +82,7 @@ pub(super) async fn dispatch(
             answer(request, |r| std::future::ready(super::mount_summary::record(node, caller, r.summary))).await
         }
         FileRequest::ReportWorkers(request) => answer(request, |r| record_workers(node, caller, r)).await,
+        FileRequest::ListDamaged(request) => Box::pin(answer(request, |r| list_damaged(node, caller, r))).await,
         FileRequest::ReadRoom(request) => Box::pin(answer(request, |r| room::read(node, epoch, r))).await,
         FileRequest::FindBlocker(request) => answer(request, |r| find_blocker(node, caller, epoch, r)).await,
         FileRequest::ReadRoot(request) => answer(request, |_| std::future::ready(Ok(InodeId::ROOT))).await,
@@ -142,6 +146,9 @@ async fn change(node: &LocalNode, caller: &Caller, epoch: MapEpoch, request: App
         }
         slots::assign(node, &leader.replica, create)?;
     }
+    if damage::may_move_marks(&leader.replica, &envelope.command) {
+        Box::pin(damage::prepare_rename(node, &envelope.command)).await?;
+    }
     match envelope.command {
         Command::CreateSnapshot { .. } | Command::CreateUserSnapshot { .. } => {
             if !is_retry {
@@ -165,6 +172,7 @@ async fn change(node: &LocalNode, caller: &Caller, epoch: MapEpoch, request: App
             Ok(Reply::Refused(Errno::EBUSY))
         }
         Command::Lock { .. } => leader.change_file_locks(envelope, is_retry).await,
+        Command::Damage { .. } | Command::ReportStaged { .. } => Box::pin(report_loss(node, &leader, envelope)).await,
         Command::Detach { directory, .. } => {
             let delay = removed::removal_delay(node, &leader.replica, directory);
             let reply = Box::pin(charge::run(node, &leader, envelope, may_cross)).await?;
@@ -175,6 +183,25 @@ async fn change(node: &LocalNode, caller: &Caller, epoch: MapEpoch, request: App
         }
         _ => charge::run(node, &leader, envelope, may_cross).await,
     }
+}
+
+/// Applies a report that may need marks in other shards, or another audit.
+async fn report_loss(node: &LocalNode, leader: &Leader, envelope: Envelope) -> Result<Reply, FsError> {
+    let reply = leader.change(envelope.clone()).await?;
+    match (envelope.command, &reply) {
+        (Command::Damage { inode, change: DamageChange::Dropped(_) }, Reply::Inode(_)) => {
+            damage::spread_marks(node, inode).await
+        }
+        (Command::ReportStaged { session, .. }, Reply::Done) => node.damage.audit_again(session),
+        _ => {}
+    }
+    Ok(reply)
+}
+
+async fn list_damaged(node: &LocalNode, caller: &Caller, request: ListDamaged) -> Result<FoundFiles, FsError> {
+    let leader = node.leader(node.shard_of(request.slot())?)?;
+    turn::before_damage_search(&leader, caller, (request.top != InodeId::ROOT).then_some(request.top)).await?;
+    damage::list(node, request).await
 }
 
 /// A command of the same shard that fails with ENOENT. The refusal goes through the log, so that

@@ -10,13 +10,14 @@ use pando_types::caller::Caller;
 use pando_types::command::SentBy;
 use pando_types::comparison::DigestProgress;
 use pando_types::limits::SEGMENTS_PER_REQUEST_MAX;
-use pando_types::request::{ConfirmReads, ConfirmedReads, NodeClocks, PeerRequest, Response};
+use pando_types::request::{ConfirmReads, ConfirmedReads, FindSegmentsInUse, NodeClocks, PeerRequest, Response};
 use pando_types::{Command, Errno, FsError, ProjectId, Reply, SegmentId, ShardId};
 
 use super::answer;
 use crate::backup::requests as backup;
 use crate::collect::{history, leaks};
 use crate::cross_shard::{away_sessions, logged, outcome, removed, snapshots};
+use crate::damage::{self, audit};
 use crate::node::LocalNode;
 use crate::placement::{map, membership, merges, shards, survey};
 use crate::projects::{escrow, moves, nesting, retag, unused, usage};
@@ -34,9 +35,7 @@ pub(super) async fn dispatch(node: &LocalNode, caller: &Caller, request: PeerReq
         PeerRequest::ChooseHalf(request) => answer(request, |r| shards::choose_half(node, r)).await,
         PeerRequest::TakePart(request) => answer(request, |r| propose_part(node, r.shard, r.command)).await,
         PeerRequest::ReadOutcome(request) => answer(request, |r| outcome::resolve(node, r.intent, r.shard)).await,
-        PeerRequest::FindSegmentsInUse(request) => {
-            answer(request, |r| segments_in_use(node, r.shard, r.segments)).await
-        }
+        PeerRequest::FindSegmentsInUse(request) => answer(request, |r| segments_in_use(node, r)).await,
         PeerRequest::ContinueDigest(request) => answer(request, |r| digest_step(node, r.shard, r.index)).await,
         PeerRequest::ReadNodeReport(request) => {
             answer(request, |r| async move { Ok(Box::new(node_report::collect(node, r.epoch).await)) }).await
@@ -83,11 +82,16 @@ pub(super) async fn dispatch(node: &LocalNode, caller: &Caller, request: PeerReq
         PeerRequest::SettleMoves(request) => {
             answer(request, |r| moves::settle_others(node, r.payer, ProjectId::NONE).boxed()).await
         }
-        PeerRequest::ReadClocks(request) => {
-            let clock = &node.cluster.clock;
-            answer(request, |_| ready(Ok(NodeClocks { wall: clock.wall(), cluster: clock.cluster_time() }))).await
-        }
+        PeerRequest::ReadClocks(request) => answer(request, |_| ready(Ok(clocks(node)))).await,
+        PeerRequest::FindDamaged(request) => answer(request, |r| damage::find(node, r).boxed()).await,
+        PeerRequest::MarkAncestors(request) => answer(request, |r| damage::mark(node, r).boxed()).await,
+        PeerRequest::AuditSegments(request) => answer(request, |r| audit::audit_segments(node, r).boxed()).await,
+        PeerRequest::AuditExtents(request) => answer(request, |r| audit::audit_extents(node, r).boxed()).await,
     }
+}
+
+fn clocks(node: &LocalNode) -> NodeClocks {
+    NodeClocks { wall: node.cluster.clock.wall(), cluster: node.cluster.clock.cluster_time() }
 }
 
 async fn raft(node: &LocalNode, shard: ShardId, message: Bytes) -> Result<Bytes, FsError> {
@@ -108,7 +112,8 @@ async fn propose_part(node: &LocalNode, shard: ShardId, command: Command) -> Res
     node.leader(shard)?.propose_part(command).await
 }
 
-async fn segments_in_use(node: &LocalNode, shard: ShardId, ids: Vec<SegmentId>) -> Result<Vec<SegmentId>, FsError> {
+async fn segments_in_use(node: &LocalNode, request: FindSegmentsInUse) -> Result<Vec<SegmentId>, FsError> {
+    let FindSegmentsInUse { shard, segments: ids } = request;
     if ids.len() > SEGMENTS_PER_REQUEST_MAX {
         return Err(FsError::user(Errno::E2BIG));
     }

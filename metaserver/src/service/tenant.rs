@@ -14,8 +14,8 @@ use pando_types::problem::{ProblemKind, Problems};
 use pando_types::project::{ProjectReport, TenantName};
 use pando_types::report::{ClusterReport, FullReport, RootFigures, ShardFigures};
 use pando_types::request::{
-    Answer, ApplyChange, CopyPart, FileRequest, InodeRead, InodeRef, InodeVersion, Query, Request, Response,
-    StatusRequest, Totals, WantedCopy, WantedLeases,
+    Answer, ApplyChange, CopyPart, FileRequest, FoundFiles, InodeRead, InodeRef, InodeVersion, ListDamaged, Query,
+    Request, Response, StatusRequest, Totals, WantedCopy, WantedLeases,
 };
 use pando_types::{Errno, ErrorKind, FsError, InodeId, MapEpoch, ProjectId, SessionId, ShardId};
 
@@ -23,9 +23,9 @@ use super::{answer, any_replica, file, read_shard};
 use crate::node::LocalNode;
 use crate::projects::usage;
 use crate::qos::turn;
-use crate::status;
 use crate::tenants::Tenant;
 use crate::tenants::inodes::{live, unused_id};
+use crate::{damage, status};
 
 pub(super) async fn dispatch(
     node: &LocalNode,
@@ -149,6 +149,7 @@ impl Confined<'_> {
             FileRequest::CloseSession(close) if tenant.has_session(close.session) => {}
             FileRequest::CloseSession(_) => return Ok(Response::Done),
             FileRequest::FindBlocker(find) => find.inode = self.confine_inode(find.inode).await?,
+            FileRequest::ListDamaged(list) => return self.list_damaged(*list).boxed().await,
             FileRequest::ReadRoom(read) => read.inode = self.confine_inode(read.inode).await?,
             FileRequest::TakeBandwidth(take) => take.project = self.confine_project(take.project).await?,
             FileRequest::ReadRoot(root) => return answer(root.clone(), |_| ready(Ok(tenant.root.directory()))).await,
@@ -196,6 +197,17 @@ impl Confined<'_> {
 
     async fn list_snapshots(&self, request: FileRequest) -> Result<Response, FsError> {
         Ok(self.tenant.retain_snapshots(self.node, self.run(request).await?).await?.into_response())
+    }
+
+    async fn list_damaged(&self, mut request: ListDamaged) -> Result<Response, FsError> {
+        request.top = self.confine_inode(request.top).await?;
+        let mut page: FoundFiles = self.run(FileRequest::ListDamaged(request)).await?;
+        // A hard link may be outside the tenant.
+        for file in page.files.iter_mut().filter(|file| file.directories.len() > 1) {
+            file.directories =
+                self.tenant.retain(self.node, std::mem::take(&mut file.directories), |id| live(*id)).await?;
+        }
+        Ok(page.into_response())
     }
 
     /// Runs a request whose answer must still be confined.
@@ -286,6 +298,7 @@ impl Confined<'_> {
             backup: _,
             shard_sizes: _,
             problem_codes: _,
+            mut damaged_files,
         } = status::collect(self.node).await?;
         let ClusterReport { reporter, mount, shard_map, mut nodes, versions, certificate_ends, root, outage, .. } =
             cluster;
@@ -299,6 +312,9 @@ impl Confined<'_> {
         if let Some(RootFigures { sessions, applied, staged, leader: _, trim_rate: _ }) = &mut root {
             let own = self.tenant.sessions(self.node).await?;
             (*sessions, *applied, *staged) = (own.open, 0, own.staged);
+        }
+        if damaged_files > Some(0) {
+            damaged_files = damage::count_below(self.node, self.tenant.root.directory(), u64::MAX).await.ok();
         }
         let mut problems = Problems::default();
         problems.add(ProblemKind::NoMajority, outage.clone());
@@ -324,6 +340,7 @@ impl Confined<'_> {
             shard_sizes: BTreeMap::new(),
             backup: None,
             problem_codes: problems.codes(),
+            damaged_files,
         }))
     }
 }

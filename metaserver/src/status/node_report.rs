@@ -16,6 +16,13 @@ use super::{WAIT_MAX, snapshot_usage};
 use crate::node::LocalNode;
 use crate::replica::Replica;
 
+struct LedShard {
+    figures: ShardFigures,
+    root: Option<RootFigures>,
+    problems: Problems,
+    damaged_files: u64,
+}
+
 /// Builds the report within half of [`WAIT_MAX`]. `epoch` is the epoch of the requester's map.
 pub(crate) async fn collect(node: &LocalNode, epoch: MapEpoch) -> NodeReport {
     let led = node.replicas().into_iter().filter(|replica| replica.group.is_leader());
@@ -37,6 +44,7 @@ pub(crate) async fn collect(node: &LocalNode, epoch: MapEpoch) -> NodeReport {
         client_releases: node.leader(ShardId(0)).map(|leader| leader.clients.releases()).unwrap_or_default(),
         problems: Vec::new(),
         problem_codes: Vec::new(),
+        damaged_files: BTreeMap::new(),
         certificate_end: None,
         backup: node.backup_figures(),
     };
@@ -48,7 +56,8 @@ pub(crate) async fn collect(node: &LocalNode, epoch: MapEpoch) -> NodeReport {
     }
     for (shard, read) in reads {
         match read {
-            Ok(Ok((figures, root, of_shard))) => {
+            Ok(Ok(LedShard { figures, root, problems: of_shard, damaged_files })) => {
+                report.damaged_files.extend((damaged_files > 0).then_some((shard, damaged_files)));
                 report.led.insert(shard, figures);
                 report.root = report.root.or(root);
                 problems.append(of_shard);
@@ -67,10 +76,7 @@ pub(crate) async fn collect(node: &LocalNode, epoch: MapEpoch) -> NodeReport {
 }
 
 /// Reads the figures and problems of a shard that this node leads.
-async fn read_led(
-    node: &LocalNode,
-    replica: &Replica,
-) -> Result<(ShardFigures, Option<RootFigures>, Problems), FsError> {
+async fn read_led(node: &LocalNode, replica: &Replica) -> Result<LedShard, FsError> {
     let mut problems = Problems::default();
     problems.add(ProblemKind::ReplicasDiffer, replica.divergence().await?.and_then(|found| found.problem()));
     let stalled = &node.leader(replica.shard)?.stalled;
@@ -106,7 +112,8 @@ async fn read_led(
             snapshots_only: read::snapshot_usage(view, replica.shard)?,
         })
     });
-    Ok((figures.await?, root, problems))
+    let damaged_files = replica.read(|view| read::damaged_count(view, replica.shard)).await?;
+    Ok(LedShard { figures: figures.await?, root, problems, damaged_files })
 }
 
 fn add_certificate(node: &LocalNode, report: &mut NodeReport, problems: &mut Problems) {

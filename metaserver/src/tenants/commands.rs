@@ -94,7 +94,7 @@ fn each_inode(command: &mut Command, visit: &mut impl FnMut(&mut InodeId, Option
         | RemoveXattr { inode, .. } | Lock { inode, .. } | ReserveInodes { directory: inode, .. }
         | CreateSnapshot { directory: inode, .. } | CreateUserSnapshot { directory: inode, .. }
         | CreateSnapshotAtHome { directory: inode, .. } | DeleteSnapshotAtHome { directory: inode, .. }
-        | DeleteSnapshot { directory: inode, .. } => visit(inode, None),
+        | DeleteSnapshot { directory: inode, .. } | Damage { inode, .. } => visit(inode, None),
         SetSchedule(schedule) => visit(&mut schedule.directory, None),
         // The engine compares an expected inode with the dentry, and does not read it.
         Adopt { directory: inode } | Detach { parent: inode, .. } | UnlinkIf { parent: inode, .. } => visit(inode, None),
@@ -130,6 +130,8 @@ fn each_inode(command: &mut Command, visit: &mut impl FnMut(&mut InodeId, Option
         ReleaseOrphans { .. } => {}
         // The inode only names a shard, and the reply is one of the sender's session.
         Cancel { .. } => {}
+        // The engine ignores the segments of other sessions.
+        AbandonSegments { .. } => {}
         Stage { .. } | ReportStaged { .. } => {}
         OpenSession | ReopenSession { .. } | OpenTenantSession { .. } | JoinSession { .. } | CloseSession { .. }
         | Prepare { .. } | Decide(_) | Finish { .. } | Abort { .. } | Forget { .. } | Fragment { .. }

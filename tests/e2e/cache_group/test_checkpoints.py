@@ -30,6 +30,11 @@ def pair(rig):
     return mounts
 
 
+def wait_for_audit(root):
+    """The servers ask the store for each segment, once the writer's session has ended."""
+    harness.wait_until("the audit", lambda: os.getxattr(root, "pando.uploading") == b"0", 120)
+
+
 def test_another_member_reads_staged_bytes_at_once(rig):
     writer = rig.stager("writer")
     reader = rig.member("reader")
@@ -49,7 +54,7 @@ def test_partner_uploads_for_a_writer_that_is_lost_with_its_folder(rig):
     with rig.mounted() as root:
         harness.run("checkpoint", "verify", root / "run/1")
         assert read(root / "run/1/rank") == checksum
-        harness.wait_until("the record's end", lambda: os.getxattr(root, "pando.uploading") == b"0")
+        wait_for_audit(root)
     assert metric(partner, "staging_bytes") == 0
 
 
@@ -159,9 +164,13 @@ def test_next_mount_notices_a_segment_that_has_left_the_folder(rig, is_damaged):
     writer.start()
     harness.wait_until("the uploads", is_uploaded)
     assert ("segments are gone" in writer.output()) == is_damaged
-    assert int(os.getxattr(writer.point, "pando.uploading")) == is_damaged
     harness.run("checkpoint", "prune", writer.point / "run", "--keep", "1")
     assert (writer.point / "run/1").exists() == is_damaged
+    if is_damaged:
+        harness.wait_until("the audit", lambda: os.getxattr(writer.point, "pando.lost") == b"1")
+        assert os.getxattr(writer.point, "pando.uploading") == b"1"
+    else:
+        wait_for_audit(writer.point)
     writer.stop()
     writer.start()
     assert "segments are gone" not in writer.output()
@@ -213,7 +222,7 @@ def test_writer_that_returns_without_its_segments_leaves_them_to_its_partner(rig
     assert b"lost" not in os.getxattr(writer.point / "run/1/rank", "pando.staged")
     rig.store.reset(NEAR)
     harness.wait_until("the record's end", lambda: not staged_folders(rig), 90)
-    assert os.getxattr(writer.point, "pando.uploading") == b"0"
+    wait_for_audit(writer.point)
     with rig.mounted() as root:
         assert read(root / "run/1/rank") == checksum
 

@@ -197,6 +197,8 @@ fn value(kind: KeyKind, bytes: &[u8]) {
         KeyKind::Retag => round_trip!(bytes, keys::retag::Retag::decode, keys::retag::Retag::encode),
         KeyKind::Detached => drop(keys::detached::decode(bytes)),
         KeyKind::Foreign => drop(keys::foreign::decode(bytes)),
+        KeyKind::Damage => drop(keys::damage::FileDamage::decode(bytes)),
+        KeyKind::DamageMark => drop(keys::damage_mark::decode(bytes)),
         KeyKind::Use => drop(keys::uses::decode(bytes)),
         KeyKind::Note => drop(keys::note::decode(bytes)),
         KeyKind::SlotLink => drop(keys::slot_link::parse(bytes)),

@@ -154,7 +154,7 @@ impl WaitingFiles {
 
 fn prepare_move(inode: InodeId, file: InlineFile) -> PreparedCommit {
     let (size, run) = (file.bytes.len() as u64, ByteRun { offset: 0, data: file.bytes.into() });
-    let block = SealedBlock::new(1, vec![run], file.grant, None);
+    let block = SealedBlock::new(1, vec![run], file.grant);
     let commit = FileCommit {
         inode,
         cut: None,

@@ -28,6 +28,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
 use crate::detached::detached;
+use crate::file::claims::SegmentClaim;
 use crate::file::metadata::{Metadata, OutgoingCommit};
 use crate::file::receipt::{CommitSender, CommitSenders};
 use crate::file::segments::Segments;
@@ -196,7 +197,7 @@ impl Packer {
 
     async fn run_batch(self: &Arc<Self>, batch: Vec<Item>, kind: CommitQueue) {
         if kind == CommitQueue::Plain {
-            return self.commit(batch.into_iter().map(|item| (item, Vec::new())).collect()).await;
+            return self.commit(batch.into_iter().map(|item| (item, Vec::new())).collect(), None).await;
         }
         if let CommitQueue::Logged { is_staged } = kind {
             let inode = batch[0].inode;
@@ -209,7 +210,7 @@ impl Packer {
             return;
         }
         match self.store_together(&batch, kind).await {
-            Ok(locations) => self.commit(batch.into_iter().zip(locations).collect()).await,
+            Ok((locations, claim)) => self.commit(batch.into_iter().zip(locations).collect(), Some(claim)).await,
             Err(error) => batch.into_iter().for_each(|item| item.finish(CommitOutcome::Unstored(error.clone()))),
         }
     }
@@ -229,7 +230,7 @@ impl Packer {
         if object.0.len() > LOGGED_BYTES_MAX {
             return batch;
         }
-        let refused = self.try_commit(batch.into_iter().zip(locations).collect(), Some(object)).await;
+        let refused = self.try_commit(batch.into_iter().zip(locations).collect(), Some(object), &mut None).await;
         if !refused.is_empty() {
             tracing::debug!(%inode, "the log of the file's shard takes no more bytes now; they are uploaded");
             self.refusals.lock().insert(self.metadata.shard(inode), Instant::now());
@@ -238,20 +239,25 @@ impl Packer {
     }
 
     /// Stores the blocks of all items in one segment.
-    async fn store_together(&self, batch: &[Item], kind: CommitQueue) -> Result<Vec<BlockLocations>, FsError> {
+    async fn store_together(
+        &self,
+        batch: &[Item],
+        kind: CommitQueue,
+    ) -> Result<(Vec<BlockLocations>, SegmentClaim), FsError> {
         let id = self.metadata.segment_id(batch[0].inode).await?;
+        let mut claim = self.segments.claims.claim(id);
         let (object, locations) = pack(batch, id);
         if kind == CommitQueue::Staged {
-            self.segments.stage(id, object, batch.iter().map(|item| item.inode).collect()).await?;
+            self.segments.stage(&mut claim, object, batch.iter().map(|item| item.inode).collect()).await?;
         } else {
-            self.segments.put(id, object).await?;
+            self.segments.put(&claim, object).await?;
         }
-        Ok(locations)
+        Ok((locations, claim))
     }
 
-    async fn commit(&self, mut stored: Vec<(Item, BlockLocations)>) {
+    async fn commit(&self, mut stored: Vec<(Item, BlockLocations)>, mut shared: Option<SegmentClaim>) {
         while !stored.is_empty() {
-            stored = self.try_commit(stored, None).await;
+            stored = self.try_commit(stored, None, &mut shared).await;
         }
     }
 
@@ -262,6 +268,7 @@ impl Packer {
         &self,
         stored: Vec<(Item, BlockLocations)>,
         object: Option<LoggedObject>,
+        shared: &mut Option<SegmentClaim>,
     ) -> Vec<(Item, BlockLocations)> {
         let mut commit = Commit { files: Vec::new(), segments: Vec::new() };
         let mut sent = Vec::new();
@@ -282,6 +289,7 @@ impl Packer {
         commit.segments.sort_by_key(|s| s.id);
         commit.segments.dedup_by_key(|s| s.id);
         let contents: Vec<_> = commit.files.iter().map(|f| f.content.clone()).collect();
+        let has_segments = !commit.segments.is_empty();
         let is_logged = object.is_some();
         if sent.is_empty() {
             return Vec::new();
@@ -289,6 +297,9 @@ impl Packer {
         match self.metadata.commit(OutgoingCommit { commit, object, senders }).await {
             Err(error) if is_logged && error == FsError::user(Errno::EBUSY) => return sent,
             Ok(results) if results.len() == sent.len() => {
+                let own =
+                    sent.iter().flat_map(|(item, _)| &item.prepared.blocks).filter_map(|block| block.swap_claim(None));
+                own.chain(shared.take_if(|_| has_segments)).for_each(SegmentClaim::confirm);
                 for (((item, packed), content), result) in sent.into_iter().zip(contents).zip(results) {
                     item.finish(match result {
                         Ok(attr) => CommitOutcome::Applied(AppliedCommit { attr, content, packed }),

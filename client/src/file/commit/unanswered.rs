@@ -42,8 +42,6 @@ impl Files {
             state.lost
         });
         if is_lost {
-            // If the commit was applied, it must not pass for a repair by another client.
-            page.iter().for_each(|page| self.losses.note_commit(&page.attr));
             self.failed(file, &error);
         } else if is_applied {
             file.recovered();

@@ -79,7 +79,6 @@ pub(crate) async fn run(worker: Worker, files: Weak<Files>) {
 /// Fails while a file has changes that its last write-back could not save.
 async fn start_commits(files: &Arc<Files>, failed: &FailedWriteBacks) -> Result<(), String> {
     files.retry_failed_blocks();
-    files.record_staging_losses().await;
     for file in files.due_for_writeback(Instant::now()) {
         files.workers.supervisor().spawn(WorkerKind::WriteBack.name(), commit(files.clone(), file, failed.clone()));
     }

@@ -13,9 +13,8 @@
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
+use pando_types::RangeSet;
 use pando_types::limits::{CHECKSUM_BLOCK_BYTES, PACKED_FILE_BYTES_MAX};
-
-use crate::range_set::RangeSet;
 
 /// The size of one prefetch request: a small block.
 pub(crate) const FETCH_BYTES: u64 = 4 << 20;

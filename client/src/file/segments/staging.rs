@@ -95,6 +95,8 @@ struct CopyMemory<'a> {
 #[derive(Default)]
 struct DiskIndex {
     segments: BTreeMap<SegmentId, DiskSegment>,
+    /// An upload goes on if its segment is deleted from the disk.
+    uploading: HashSet<SegmentId>,
     /// The files that have bytes in each segment that this mount has staged.
     files: BTreeMap<SegmentId, SegmentFiles>,
     /// The same for the segments that could not be read back, until their files have been told.
@@ -267,6 +269,12 @@ impl StagingArea {
         if self.is_lost_here(segment.copy) { None } else { Some(self.disk.store(segment.is_staged)) }
     }
 
+    /// Whether the segment waits for its upload, or is being uploaded.
+    pub(crate) fn may_upload(&self, id: SegmentId) -> bool {
+        let index = self.lock();
+        index.segments.contains_key(&id) || index.uploading.contains(&id)
+    }
+
     /// Records that a lost segment had bytes of these files.
     pub(crate) fn note_lost(&self, id: SegmentId, files: Vec<InodeId>) {
         let mut index = self.lock();
@@ -337,26 +345,26 @@ impl StagingArea {
     /// Uploads staged segments, including those that are staged meanwhile. Fails if an upload must
     /// be retried.
     async fn store_all(&self, worker: &Worker) -> Result<(), SegmentError> {
+        self.lock().uploading.clear();
         let mut queue = VecDeque::new();
-        let mut begun = HashSet::new();
         let mut running = FuturesUnordered::new();
         let mut stored = Ok(());
         loop {
             if queue.is_empty() && stored.is_ok() {
                 let index = self.lock();
                 let complete = index.staged().filter(|(_, segment)| segment.is_complete).map(|(id, _)| id);
-                queue.extend(complete.filter(|id| !begun.contains(id)));
+                queue.extend(complete.filter(|id| !index.uploading.contains(id)));
             }
             while running.len() < STORE_REQUESTS_MAX
                 && let Some(id) = queue.pop_front()
             {
-                begun.insert(id);
+                self.lock().uploading.insert(id);
                 running.push(async move { (id, self.upload_either_copy(id).await) });
             }
             tokio::select! {
                 ended = running.next() => {
                     let Some((id, result)) = ended else { return stored };
-                    begun.remove(&id);
+                    self.lock().uploading.remove(&id);
                     stored = stored.and(self.note_upload(id, result));
                     if stored.is_ok() {
                         worker.note_progress();

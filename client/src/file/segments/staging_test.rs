@@ -5,14 +5,16 @@ use std::time::{Duration, Instant};
 
 use pando_metaclient::mount_state::MountState;
 use pando_segments::{Fault, StoreOperation};
-use pando_types::Errno;
+use pando_types::{Errno, FsError};
 use tempfile::TempDir;
 
 use super::*;
+use crate::file::Files;
 use crate::file::handle::OpenMode;
 use crate::file::open_files::{Buffers, READ_RESERVE};
 use crate::file::segments::staging::{Staging, StagingDisk};
 use crate::file::testing::{FakeServer, Random, server, store};
+use crate::file::unstored::Unstored;
 
 const MIB: usize = 1 << 20;
 const FILE: InodeId = InodeId(1);

@@ -8,8 +8,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use pando_types::command::{CommitContent, FileCommit};
+use pando_types::damage::LOST_RANGES_MAX;
 use pando_types::{Attr, FileRange, SessionId};
 
+use crate::file::losses::LossEvent;
 use crate::file::receipt::{CommitReceipt, FileFate};
 use crate::file::state::content::CommittedRange;
 use crate::file::state::pending::PendingChange;
@@ -157,7 +159,14 @@ impl FileState {
                 let content = CommitContent::Inline(bytes);
                 // After a truncation to zero, the commit does not depend on the old content.
                 let base = (pending.cut != Some(0)).then_some(self.attr.version);
-                FileCommit { inode, cut: pending.cut, punch: Vec::new(), content, size, change, changed, base, moved }
+                // The content repeats old bytes, so only these ranges may end the file's damage.
+                let mut punch = Vec::new();
+                if base > Some(0) {
+                    let mut replaced = self.written_ranges();
+                    replaced.merge(&pending.punched);
+                    punch.extend(replaced.iter().take(LOST_RANGES_MAX).map(range));
+                }
+                FileCommit { inode, cut: pending.cut, punch, content, size, change, changed, base, moved }
             }
             None => {
                 let punch = pending.punched.iter().map(range).collect();
@@ -231,8 +240,8 @@ impl FileState {
 
     fn finish(&mut self, active: &ActiveCommit, attr: Attr) {
         self.sealed.remove_blocks(active.sequence);
-        self.losses.note_commit(&attr);
         self.set_committed(&active.pending, attr);
+        self.events.push(LossEvent::Committed { is_clean: self.is_clean() });
         self.is_closed_early &= !self.is_clean();
         self.drop_unneeded_fence();
         self.observe_deferred();

@@ -9,11 +9,9 @@
 
 use std::collections::BTreeMap;
 
-use pando_types::Extent;
 use pando_types::command::CommitContent;
 use pando_types::request::Content;
-
-use crate::range_set::RangeSet;
+use pando_types::{Extent, RangeSet};
 
 /// Enough for 1 TiB in large blocks. It takes about 5 MB of memory.
 const EXTENTS_KEPT_MAX: usize = 64 << 10;

@@ -11,10 +11,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use pando_types::RangeSet;
 use pando_types::limits::{BLOCK_BYTES_LARGE, BLOCK_BYTES_SMALL, CHECKSUM_BLOCK_BYTES};
 
 use crate::memory::budget::{Budget, MemoryGrant};
-use crate::range_set::RangeSet;
 
 /// The size of a full page. It equals a checksum block of a segment, so that whole pages are
 /// checksummed without a copy.

@@ -3,14 +3,11 @@
 //! Not here: the calls that report a loss (`file/losses.rs`).
 //! Invariant: no accepted byte is dropped without a record.
 
-use std::time::Instant;
+use pando_types::{FileRange, FsError, RangeSet, SegmentId};
 
-use pando_types::{FsError, SegmentId};
-
-use crate::file::losses::{self, CommittedState, Loss};
+use crate::file::losses::{self, Loss, LossEvent};
 use crate::file::state::FileState;
 use crate::file::state::pending::PendingChange;
-use crate::range_set::RangeSet;
 
 impl FileState {
     /// Drops all uncommitted changes, and refuses new ones until the file is truncated to zero.
@@ -43,9 +40,10 @@ impl FileState {
 
     /// Drops all uncommitted changes. The calls that need them fail with `error`.
     pub(super) fn discard(&mut self, error: FsError) {
-        self.record_loss(error);
+        let ranges = self.unsaved_ranges();
         self.pending = PendingChange::default();
         self.active = None;
+        self.record_ranges(ranges, error);
         self.dirty.clear();
         self.sealed.clear();
         self.content.forget(self.attr.version);
@@ -54,34 +52,46 @@ impl FileState {
     }
 
     /// Records all uncommitted changes of the content as lost.
-    pub(crate) fn record_loss(&self, error: FsError) {
+    pub(crate) fn record_loss(&mut self, error: FsError) {
+        let loss = self.loss(self.unsaved_ranges(), error);
+        self.events.push(LossEvent::Dropped(loss));
+    }
+
+    pub(super) fn written_ranges(&self) -> RangeSet {
         let mut ranges = self.dirty.written().clone();
         for piece in self.sealed.iter() {
             ranges.insert(piece.offset, piece.offset + piece.length);
         }
+        ranges
+    }
+
+    fn unsaved_ranges(&self) -> RangeSet {
+        let mut ranges = self.written_ranges();
         for pending in self.active.iter().map(|active| &active.pending).chain([&self.pending]) {
             // Without its truncation or its hole, the file shows old bytes there.
             if let Some(cut) = pending.cut {
                 ranges.insert(cut, self.attr.size);
             }
-            for (from, to) in pending.punched.iter() {
-                ranges.insert(from, to);
-            }
+            ranges.merge(&pending.punched);
         }
-        self.record_ranges(ranges, error);
+        ranges
     }
 
-    /// Records these ranges as lost.
-    pub(crate) fn record_ranges(&self, ranges: RangeSet, error: FsError) {
-        let loss = Loss {
-            ranges,
-            error,
-            time: Instant::now(),
-            committed: CommittedState::of(&self.attr),
-            directory: self.directory,
-            is_after_close: self.is_closed_early,
-        };
-        self.losses.record(self.inode, loss);
+    /// A byte that the file lacks now, and that the next commit replaces.
+    pub(crate) fn first_unsaved_byte(&self) -> Option<FileRange> {
+        let offset = self.unsaved_ranges().first().filter(|_| self.active.is_none())?;
+        let is_replaced = !self.touches_appended(offset + 1) || self.pending.cut.is_some_and(|cut| cut <= offset);
+        is_replaced.then_some(FileRange { offset, length: 1 })
+    }
+
+    /// Records these ranges as lost. The uncommitted changes stay.
+    pub(crate) fn record_ranges(&mut self, ranges: RangeSet, error: FsError) {
+        let loss = Loss { precedes_commit: !self.is_clean(), ..self.loss(ranges, error) };
+        self.events.push(LossEvent::Dropped(loss));
+    }
+
+    fn loss(&self, ranges: RangeSet, error: FsError) -> Loss {
+        Loss { error, is_after_close: self.is_closed_early, ..Loss::new(ranges, self.directory) }
     }
 
     /// The uncommitted ranges whose bytes lie in a segment.
@@ -93,10 +103,5 @@ impl FileState {
             }
         }
         ranges
-    }
-
-    /// Ends the record of a file that has neither a name nor a handle.
-    pub(crate) fn forget_loss(&self) {
-        self.losses.forget(self.inode);
     }
 }

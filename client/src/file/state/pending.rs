@@ -8,11 +8,10 @@
 //! - Nothing is changed at offsets after appended bytes.
 
 use pando_types::command::{AttrChange, SetTime};
-use pando_types::{Attr, Timestamp};
+use pando_types::{Attr, RangeSet, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::permission::without_privileges;
-use crate::range_set::RangeSet;
 
 /// The changes apply in the order of the fields. New bytes apply between `punched` and `grown`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -36,8 +36,7 @@ impl FileState {
     /// A lower bound on the bytes that the next commit adds to the file, if `[from, to)` is written
     /// too. During a commit it is only an estimate.
     pub(crate) fn growth_min(&self, from: u64, to: u64) -> u64 {
-        let mut written = self.dirty.written().clone();
-        self.sealed.iter().for_each(|piece| written.insert(piece.offset, piece.offset + piece.length));
+        let mut written = self.written_ranges();
         written.insert(from, to);
         let (size, allocated) = (self.attr.size, self.attr.allocated);
         let kept = size.min(self.pending.cut.unwrap_or(u64::MAX));

@@ -13,8 +13,9 @@ use bytes::Bytes;
 use pando_types::{Extent, SegmentId, SessionId};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 
+use crate::file::claims::SegmentClaim;
 use crate::file::state::dirty::ByteRun;
 use crate::memory::budget::MemoryGrant;
 
@@ -51,8 +52,8 @@ pub(crate) struct SealedBlock {
     pub(crate) length: u64,
     contents: Mutex<Contents>,
     status: watch::Sender<BlockStatus>,
-    /// Receives the segment's id for deletion if the block is dropped before any commit.
-    unused: Option<mpsc::Sender<SegmentId>>,
+    /// Its segment is not deleted at once, because a failed take-over is repeated.
+    is_inherited: bool,
 }
 
 struct Contents {
@@ -60,6 +61,7 @@ struct Contents {
     location: Option<SegmentLocation>,
     /// A commit that refers to the segment was sent, so this client must not delete the segment.
     commit_sent: bool,
+    claim: Option<SegmentClaim>,
 }
 
 struct Memory {
@@ -69,12 +71,7 @@ struct Memory {
 }
 
 impl SealedBlock {
-    pub(crate) fn new(
-        sequence: u64,
-        runs: Vec<ByteRun>,
-        grant: MemoryGrant,
-        unused: Option<mpsc::Sender<SegmentId>>,
-    ) -> Arc<SealedBlock> {
+    pub(crate) fn new(sequence: u64, runs: Vec<ByteRun>, grant: MemoryGrant) -> Arc<SealedBlock> {
         let mut length = 0;
         let with_offset = |run: ByteRun| {
             let at = length;
@@ -82,22 +79,22 @@ impl SealedBlock {
             (at, run)
         };
         let runs = runs.into_iter().map(with_offset).collect();
-        let contents = Contents { memory: Some(Memory { runs, grant }), location: None, commit_sent: false };
+        let contents =
+            Contents { memory: Some(Memory { runs, grant }), location: None, commit_sent: false, claim: None };
         let status = watch::Sender::new(BlockStatus::Idle);
-        Arc::new(SealedBlock { sequence, length, contents: Mutex::new(contents), status, unused })
+        Arc::new(SealedBlock { sequence, length, contents: Mutex::new(contents), status, is_inherited: false })
     }
 
     /// A block that a predecessor has stored in a segment of its own.
-    pub(super) fn inherited(sequence: u64, location: SegmentLocation) -> Arc<SealedBlock> {
-        let contents = Contents { memory: None, location: Some(location), commit_sent: false };
+    pub(super) fn inherited(sequence: u64, location: SegmentLocation, claim: Option<SegmentClaim>) -> Arc<SealedBlock> {
+        let contents = Contents { memory: None, location: Some(location), commit_sent: false, claim };
         let status = watch::Sender::new(BlockStatus::Stored);
-        // The segment is never deleted here, because a failed take-over is repeated.
         Arc::new(SealedBlock {
             sequence,
             length: location.length,
             contents: Mutex::new(contents),
             status,
-            unused: None,
+            is_inherited: true,
         })
     }
 
@@ -128,6 +125,11 @@ impl SealedBlock {
     /// The runs, while they are in memory.
     pub(crate) fn runs(&self) -> Option<Vec<ByteRun>> {
         self.lock().memory.as_ref().map(|m| m.runs.iter().map(|(_, run)| run.clone()).collect())
+    }
+
+    /// Replaces the claim to the block's own segment.
+    pub(crate) fn swap_claim(&self, claim: Option<SegmentClaim>) -> Option<SegmentClaim> {
+        std::mem::replace(&mut self.lock().claim, claim)
     }
 
     /// Records that the block is stored in a segment of its own, and frees its memory.
@@ -213,9 +215,8 @@ impl SealedBlock {
 impl Drop for SealedBlock {
     fn drop(&mut self) {
         let contents = self.contents.get_mut();
-        if let (Some(location), false, Some(unused)) = (contents.location, contents.commit_sent, &self.unused) {
-            // If the queue is full, the collector deletes the segment after the session has ended.
-            let _ = unused.try_send(location.segment);
+        if let Some(claim) = contents.claim.take().filter(|_| !contents.commit_sent && !self.is_inherited) {
+            claim.delete();
         }
     }
 }

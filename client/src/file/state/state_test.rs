@@ -4,14 +4,14 @@ use super::*;
 use crate::file::state::sealed::SegmentLocation;
 use crate::file::testing::attr;
 use crate::memory::budget::Purpose;
-use pando_types::SessionId;
 use pando_types::command::CommitContent;
+use pando_types::{SegmentId, SessionId};
 
 const NOW: Timestamp = Timestamp(77);
 const MIB: u64 = 1 << 20;
 
 fn new(budget: &Arc<Budget>) -> FileState {
-    FileState::new(attr(InodeId(9)), true, budget, None, Arc::default())
+    FileState::new(attr(InodeId(9)), true, budget)
 }
 
 fn write(state: &mut FileState, budget: &Arc<Budget>, offset: u64, data: &[u8]) {

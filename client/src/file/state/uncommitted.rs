@@ -8,9 +8,10 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use pando_metaclient::sent_commit::CommitId;
-use pando_types::{Attr, InodeId, Timestamp};
+use pando_types::{Attr, InodeId, SegmentId, Timestamp};
 use serde::{Deserialize, Serialize};
 
+use crate::file::claims::SegmentClaim;
 use crate::file::handle::HandleId;
 use crate::file::receipt::ReplyPosition;
 use crate::file::state::pending::PendingChange;
@@ -149,11 +150,13 @@ impl FileState {
     }
 
     /// Continues the changes of a predecessor.
-    pub(crate) fn inherit(&mut self, stored: StoredChanges) {
+    pub(crate) fn inherit(&mut self, stored: StoredChanges, claims: &mut BTreeMap<SegmentId, SegmentClaim>) {
         debug_assert!(self.is_clean() && self.attr == stored.attr, "the state was just made from these attributes");
         let mut blocks = BTreeMap::new();
         for StoredPiece { offset, length, at, sequence, location } in stored.pieces {
-            let block = blocks.entry(sequence).or_insert_with(|| SealedBlock::inherited(sequence, location));
+            let block = blocks
+                .entry(sequence)
+                .or_insert_with(|| SealedBlock::inherited(sequence, location, claims.remove(&location.segment)));
             self.sealed.put(BlockPiece { offset, length, block: block.clone(), at });
             self.sequence = self.sequence.max(sequence);
         }

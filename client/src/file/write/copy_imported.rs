@@ -15,6 +15,7 @@ use pando_types::{Errno, Extent, FsError, InodeId};
 
 use super::MEMORY_WAIT_MAX;
 use crate::file::Files;
+use crate::file::claims::SegmentClaim;
 use crate::file::metadata::OutgoingCommit;
 use crate::file::open_file::OpenFile;
 use crate::memory::budget::Purpose;
@@ -87,7 +88,7 @@ impl Files {
     }
 
     /// Stores the bytes of a foreign extent as a segment, and returns the extent that replaces it.
-    async fn store_piece(&self, inode: InodeId, piece: Extent) -> Result<Extent, FsError> {
+    async fn store_piece(&self, inode: InodeId, piece: Extent) -> Result<(Extent, SegmentClaim), FsError> {
         self.pay_read(inode, piece.segment, piece.length).await;
         if let Some(account) = self.account(inode).await {
             account.writes.pay(&*self.metadata, piece.length).await;
@@ -103,12 +104,18 @@ impl Files {
         let mut writer = Writer::new();
         writer.push(inode, piece.offset, bytes);
         let segment = self.metadata.segment_id(inode).await?;
-        self.segments.put(segment, writer.finish().0).await?;
-        Ok(Extent { segment, segment_offset: 0, ..piece })
+        let claim = self.segments.claims.claim(segment);
+        self.segments.put(&claim, writer.finish().0).await?;
+        Ok((Extent { segment, segment_offset: 0, ..piece }, claim))
     }
 
     /// The collector deletes the segment of a refused commit.
-    async fn commit_piece(&self, inode: InodeId, version: u64, extent: Extent) -> Result<(), FsError> {
+    async fn commit_piece(
+        &self,
+        inode: InodeId,
+        version: u64,
+        (extent, claim): (Extent, SegmentClaim),
+    ) -> Result<(), FsError> {
         let file = FileCommit {
             inode,
             cut: None,
@@ -124,6 +131,7 @@ impl Files {
         let commit = Commit { files: vec![file], segments };
         let answer =
             self.metadata.commit(OutgoingCommit { commit, object: None, senders: Default::default() }).await?.pop();
+        claim.confirm();
         answer.ok_or_else(|| FsError::bug("a commit has no answer"))?.map(drop).map_err(FsError::user)
     }
 }

@@ -37,9 +37,15 @@ impl Files {
     ) -> Result<Option<Attr>, FsError> {
         handle.map_or(Ok(()), |id| self.refuse_broken(id))?;
         let handle = handle.and_then(|id| self.handle(id).ok()).filter(|h| h.mode.write);
+        let mut is_damaged = false;
+        if let Some(size) = size
+            && let Some(file) = self.table.find(inode)
+        {
+            is_damaged = self.has_damage_beyond(&file, size).await?;
+        }
         loop {
             // The table stays locked, because a concurrent close would drop the change.
-            let set = self.table.with(inode, |file| self.set_open(file, change, size, handle.as_deref()));
+            let set = self.table.with(inode, |file| self.set_open(file, change, size, handle.as_deref(), is_damaged));
             match (set.unwrap_or(Ok(SetResult::SendToServer))?, self.table.find(inode)) {
                 (SetResult::Deferred(attr), _) => return Ok(Some(*attr)),
                 (SetResult::AfterCommit, Some(file)) => self.commit(&file).await?,
@@ -54,6 +60,7 @@ impl Files {
         change: &AttrChange,
         size: Option<u64>,
         handle: Option<&FileHandle>,
+        is_damaged: bool,
     ) -> Result<SetResult, FsError> {
         if size.is_some() {
             file.with(|state| state.check_no_lost_lock())?;
@@ -87,6 +94,9 @@ impl Files {
                     return Ok(SetResult::AfterCommit);
                 }
                 state.truncate(size, now, change.kill_privileges);
+                if is_damaged {
+                    state.cut_at_end(now);
+                }
             }
             state.set(change, now);
             state.touch(Instant::now());

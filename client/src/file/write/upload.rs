@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use pando_segments::{SegmentError, Writer};
-use pando_types::{FsError, SegmentId};
+use pando_types::FsError;
 
 use super::MEMORY_WAIT_MAX;
 use crate::file::Files;
@@ -53,7 +53,8 @@ impl Files {
         };
         let is_staged = file.is_staged.load(Ordering::Relaxed);
         let mut permit = self.upload_permit(block.length, !is_staged).await;
-        let id: SegmentId = self.metadata.segment_id(file.inode).await?;
+        let id = self.metadata.segment_id(file.inode).await?;
+        let mut claim = self.segments.claims.claim(id);
         let mut writer = Writer::new();
         for run in runs {
             writer.push(file.inode, run.offset, run.data);
@@ -63,18 +64,20 @@ impl Files {
         if permit.is_none() {
             if self.segments.spill(id, &object).await {
                 drop(object);
+                block.swap_claim(Some(claim));
                 block.spilled(location);
                 return self.finish_spilled(block).await;
             }
             permit = self.upload_permit(length, false).await;
         }
         if is_staged {
-            self.segments.stage(id, object, vec![file.inode]).await?;
+            self.segments.stage(&mut claim, object, vec![file.inode]).await?;
         } else {
-            self.segments.put(id, object).await?;
+            self.segments.put(&claim, object).await?;
             permit.take().into_iter().for_each(TransferPermit::finish);
         }
         drop(permit);
+        block.swap_claim(Some(claim));
         block.stored(location);
         Ok(())
     }
@@ -83,6 +86,7 @@ impl Files {
     async fn copy_block(&self, file: &OpenFile, block: &SealedBlock, used: SegmentLocation) -> Result<(), FsError> {
         let _turn = self.copies.acquire().await;
         let id = self.metadata.segment_id(file.inode).await?;
+        let mut claim = self.segments.claims.claim(id);
         let bytes = used.length.min(self.budget.limit_for(Purpose::Buffer));
         let memory = self.take_memory(Purpose::Buffer, bytes, MEMORY_WAIT_MAX).await;
         let _memory = memory.map_err(|timeout| FsError::unavailable(timeout.to_string()))?;
@@ -95,10 +99,11 @@ impl Files {
             object => object?,
         };
         if file.is_staged.load(Ordering::Relaxed) {
-            self.segments.stage(id, object, vec![file.inode]).await?;
+            self.segments.stage(&mut claim, object, vec![file.inode]).await?;
         } else {
-            self.segments.put(id, object).await?;
+            self.segments.put(&claim, object).await?;
         }
+        block.swap_claim(Some(claim));
         block.stored(SegmentLocation { segment: id, ..used });
         Ok(())
     }

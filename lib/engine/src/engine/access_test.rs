@@ -22,7 +22,7 @@ fn user_at_snapshot_limit_is_refused_until_one_is_deleted() {
 
 #[test]
 fn latest_losses_of_staged_segments_are_remembered_and_nobody_waits_for_them() {
-    let mut world = World::new();
+    let mut world = World::at(pando_types::FeatureLevel::LOST_SESSIONS);
     let sessions = Vec::from_iter((1..=pando_types::limits::LOST_SESSIONS_MAX as u64 + 1).map(SessionId));
     for session in sessions.iter().copied() {
         let place = Some(pando_types::staging::lost_location("a:/disk#1"));

@@ -149,6 +149,7 @@ fn damaged_inodes_are_reported() {
     broken("and says", |s| s.head(s.file, |head| head.xattrs = 2));
     broken("kind Xattr belongs to", |s| s.head(s.file, |head| head.xattrs = 0));
     broken("kind Xattr belongs to", |s| s.put(xattr::key(s.big, b"user.b"), xattr::encode(b"", Generation::FIRST)));
+    broken("flagged as damaged", |s| s.head(s.dir, |head| head.flags = crate::keys::inode::DAMAGED));
     broken("ACL flags", |s| s.head(s.dir, |head| head.flags = HAS_DEFAULT_ACL));
     broken("cannot be read", |s| {
         s.put(xattr::key(s.file, b"system.posix_acl_access"), xattr::encode(b"junk", Generation::FIRST))

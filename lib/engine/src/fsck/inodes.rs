@@ -47,6 +47,9 @@ impl<V: View> Check<'_, V> {
                 self.expect(empty, || format!("special file {id} has content"));
             }
         }
+        if head.is_damaged() {
+            self.damage_flag(id, &head)?;
+        }
         if !head.is_dir() {
             self.links(id, &inode)?;
         }

@@ -40,6 +40,8 @@ pub const DELEGATED: u8 = 16;
 pub const ADOPTED: u8 = 32;
 /// A directory without a name, whose tree is being removed.
 pub const DETACHED: u8 = 64;
+/// A file with a damage record, or a directory with damage marks.
+pub const DAMAGED: u8 = 128;
 
 const HEAD_BYTES: usize = 88;
 
@@ -57,7 +59,7 @@ pub struct Head {
     pub rdev: u32,
     /// Number of xattr records.
     pub xattrs: u16,
-    /// `HAS_*` and `IS_*` bits, `DELEGATED`, `ADOPTED` and `DETACHED`.
+    /// `HAS_*` and `IS_*` bits, `DELEGATED`, `ADOPTED`, `DETACHED` and `DAMAGED`.
     pub flags: u8,
     /// Bytes; directories: entries.
     pub size: u64,
@@ -98,6 +100,10 @@ pub fn is_key(key: &[u8]) -> bool {
 }
 
 impl Head {
+    pub fn is_damaged(&self) -> bool {
+        self.flags & DAMAGED != 0
+    }
+
     /// A new inode with one link, of this time and generation; the rest is 0.
     pub fn new(kind: FileKind, now: Timestamp, birth: Generation) -> Head {
         Head {

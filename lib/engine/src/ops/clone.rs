@@ -11,7 +11,7 @@ use pando_types::{Errno, Extent, FileKind, Generation, InodeId, ProjectId, Reply
 
 use super::names::{self, DentryPosition};
 use super::quota::Growth;
-use super::{OpError, commit, extents, segments, setattr, xattr};
+use super::{OpError, commit, damage, extents, segments, setattr, xattr};
 use crate::error::EngineError;
 use crate::keys::inode::{self, Head, Inode};
 use crate::keys::{after, xattr as xattrs};
@@ -47,6 +47,7 @@ pub(super) fn clone_range<V: View>(
     growth.require(txn)?;
     growth.spend(txn)?;
     extents::clear(txn, to, to_offset, to_end)?;
+    damage::repair(txn, to, [(to_offset, to_end)])?;
     for part in shared.iter().filter_map(|extent| extent.clip(from_offset, from_end)) {
         segments::share(txn, part.segment, part.length)?;
         extents::put(txn, to, &Extent { offset: part.offset - from_offset + to_offset, ..part })?;

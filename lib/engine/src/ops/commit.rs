@@ -15,7 +15,7 @@ use pando_types::{Attr, Errno, Extent, FileKind, InodeId, ProjectId, Reply, Segm
 
 use self::growth::Part;
 use super::quota::Growth;
-use super::{OpError, extents, names, segments, setattr};
+use super::{OpError, damage, extents, names, segments, setattr};
 use crate::error::EngineError;
 use crate::kv::View;
 use crate::txn::Txn;
@@ -167,6 +167,9 @@ fn commit_file_now<V: View>(txn: &mut Txn<'_, V>, file: &FileCommit, live: &mut 
         return Err(Errno::EAGAIN.into());
     }
     check_end(file, old.size)?;
+    if old.is_damaged() && !file.moved {
+        damage::repair_by_commit(txn, file)?;
+    }
     let mut size = old.size;
     if let Some(cut) = file.cut.filter(|cut| *cut < size) {
         extents::clear(txn, id, cut, u64::MAX)?;

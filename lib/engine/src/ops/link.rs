@@ -4,11 +4,11 @@ use pando_types::limits::LINKS_MAX;
 use pando_types::{Errno, FileName, InodeId, Reply, SessionId};
 
 use super::names::{self, DentryPosition};
-use super::{OpError, border, orphan};
+use super::{OpError, border, damage, orphan};
 use crate::kv::View;
 use crate::txn::Txn;
 
-/// ENOENT (also for an orphan), ENOTDIR, EEXIST, EPERM (a directory), EMLINK, EXDEV.
+/// ENOENT (also for an orphan), ENOTDIR, EEXIST, EPERM (a directory), EMLINK, EXDEV, EIO.
 pub(super) fn link<V: View>(
     txn: &mut Txn<'_, V>,
     id: InodeId,
@@ -27,6 +27,7 @@ pub(super) fn link<V: View>(
         n if n >= LINKS_MAX => return Err(Errno::EMLINK.into()),
         _ => {}
     }
+    damage::refuse_damaged(&head)?;
     border::check_link(txn.projects(), &head, directory.project)?.apply(txn, id, &head)?;
     names::put_dentry(txn, position, id, head.kind);
     names::touch(txn, parent, 1, 0)?;
@@ -36,7 +37,7 @@ pub(super) fn link<V: View>(
 }
 
 /// ENOENT (also unless the session holds the orphan), ENOTDIR, EEXIST, EXDEV (another shard has the
-/// inode), EDQUOT.
+/// inode), EDQUOT, EIO.
 pub(super) fn link_orphan<V: View>(
     txn: &mut Txn<'_, V>,
     session: SessionId,
@@ -59,6 +60,7 @@ pub(super) fn link_orphan<V: View>(
     }
     let head = names::existing_head(txn, id)?;
     debug_assert!(head.nlink == 0 && !head.is_dir());
+    damage::refuse_damaged(&head)?;
     // No walk of a tree finds an orphan, so it has missed changes of its directory's project.
     border::check_rename(txn, (id, &head), head.project, directory.project)?.apply(txn, id, &head)?;
     orphan::delete_record(txn, id, session);

@@ -2,11 +2,12 @@
 //! `vfs_rename`).
 
 use pando_types::command::{Rename, RenameMode};
+use pando_types::damage::is_withdrawn_name;
 use pando_types::limits::SUBDIRECTORIES_MAX;
 use pando_types::{Errno, InodeId, ProjectId, Reply, SessionId};
 
 use super::names::{self, DentryPosition};
-use super::{OpError, border, unlink};
+use super::{OpError, border, damage, unlink};
 use crate::keys::inode::Head;
 use crate::kv::View;
 use crate::txn::Txn;
@@ -25,7 +26,7 @@ struct RenameSide<'a> {
 }
 
 /// ENOENT, ENOTDIR, EISDIR, EEXIST, ENOTEMPTY, EINVAL (into its own subtree), EMLINK, ELOOP;
-/// between projects also EDQUOT and EXDEV.
+/// EIO for a damaged file or a directory above one; between projects also EDQUOT and EXDEV.
 pub(super) fn rename<V: View>(txn: &mut Txn<'_, V>, session: SessionId, rename: &Rename) -> Result<Reply, OpError> {
     let from = DentryPosition { parent: rename.parent, name: &rename.name };
     let to = DentryPosition { parent: rename.new_parent, name: &rename.new_name };
@@ -82,6 +83,8 @@ fn exchange<V: View>(txn: &mut Txn<'_, V>, source: RenameSide<'_>, target: Renam
         let gainer = if gain > 0 { to.parent } else { from.parent };
         refuse_full(txn, gainer)?;
     }
+    damage::refuse_damaged(&source.head)?;
+    damage::refuse_damaged(&target.head)?;
     let there = border::check_rename(txn, (source.id, &source.head), source.around, target.around)?;
     let back = border::check_rename(txn, (target.id, &target.head), target.around, source.around)?;
     there.apply(txn, source.id, &source.head)?;
@@ -131,6 +134,10 @@ fn replace<V: View>(
     let replaces = target.is_some();
     if moves_dir && !replaces && from.parent != to.parent {
         refuse_full(txn, to.parent)?;
+    }
+    let withdraws = moves_dir && source.link.parent == to_link.parent && is_withdrawn_name(to.name);
+    if !withdraws {
+        damage::refuse_damaged(&source.head)?;
     }
 
     let crossing = border::check_rename(txn, (source.id, &source.head), source.around, to_head.project)?;

@@ -79,3 +79,13 @@ pub(super) fn forget<V: View>(txn: &mut Txn<'_, V>, segments: &[SegmentId]) -> R
     }
     Ok(Reply::Done)
 }
+
+/// Makes those of the sender's segments dead that have no record. Ignores other segments.
+pub(super) fn abandon<V: View>(txn: &mut Txn<'_, V>, segments: &[SegmentId]) -> Result<Reply, OpError> {
+    for &id in segments {
+        if id.session == txn.client && txn.owns(id.slot()) && !is_known(txn, id)? {
+            mark_dead(txn, id, DeadSegment { length: 0, died: None });
+        }
+    }
+    Ok(Reply::Done)
+}

@@ -5,7 +5,7 @@ use pando_types::command::{AttrChange, SetTime};
 use pando_types::limits::FILE_BYTES_MAX;
 use pando_types::{Errno, FileKind, InodeId, Reply, Timestamp};
 
-use super::{OpError, acl, delegation, extents, fragment, names, xattr};
+use super::{OpError, acl, damage, delegation, extents, fragment, names, xattr};
 use crate::error::EngineError;
 use crate::kv::View;
 use crate::txn::Txn;
@@ -37,6 +37,7 @@ pub(super) fn setattr<V: View>(
     let parts = fragment::parts(txn, id, &head)?;
     if let Some(size) = size {
         resize(txn, id, size)?;
+        damage::repair(txn, id, [(size, u64::MAX)])?;
     }
     self::change(txn, id, change)?;
     if !parts.is_empty() {

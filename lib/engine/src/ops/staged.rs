@@ -1,7 +1,7 @@
 //! Stage: which sessions have segments that are not in the store yet, and where.
 
 use pando_types::limits::{LOST_SESSIONS_MAX, STAGED_PLACE_BYTES_MAX, STAGED_SESSIONS_MAX};
-use pando_types::staging::{folder_id, is_lost};
+use pando_types::staging::{folder_id, is_lost, lost_location};
 use pando_types::{Errno, FeatureLevel, Reply, SessionId, ShardId};
 
 use super::OpError;
@@ -27,7 +27,9 @@ pub(super) fn set<V: View>(txn: &mut Txn<'_, V>, session: SessionId, folder: Opt
     others.retain(|(found, _)| *found != key);
     let is_full = others.len() == STAGED_SESSIONS_MAX;
     others.retain(|(_, is_lost)| *is_lost && txn.level() >= FeatureLevel::LOST_SESSIONS);
-    if is_full || (is_lost(folder) && others.len() >= LOST_SESSIONS_MAX) {
+    // Records that wait for their audit must not push out those of real losses.
+    let has_own_limit = is_lost(folder) && txn.level() < FeatureLevel::STAGING_AUDITS;
+    if is_full || (has_own_limit && others.len() >= LOST_SESSIONS_MAX) {
         let (oldest_lost, _) = others.into_iter().next().ok_or(Errno::ENOSPC)?;
         txn.delete(oldest_lost);
     }
@@ -43,8 +45,12 @@ pub(super) fn report<V: View>(
     is_stored: bool,
 ) -> Result<Reply, OpError> {
     let recorded = txn.get(&staged::key(session))?.map(|value| staged::decode(&value)).transpose()?;
-    if recorded.is_some_and(|recorded| folder_id(&recorded) != folder_id(folder)) {
+    if recorded.as_ref().is_some_and(|recorded| folder_id(recorded) != folder_id(folder)) {
         return Err(Errno::EPERM.into());
+    }
+    // Only a session itself knows all its segments. The word of another one leads to an audit.
+    if is_stored && recorded.is_some() && session != txn.client && txn.level() >= FeatureLevel::STAGING_AUDITS {
+        return set(txn, session, Some(&lost_location(folder)));
     }
     set(txn, session, (!is_stored).then_some(folder))
 }

@@ -50,7 +50,7 @@ pub fn unstored_sessions(view: &impl View) -> Result<Vec<SessionId>, ReadError> 
     Ok(Vec::from_iter(staged_records(view)?.into_iter().map(|(session, _)| session)))
 }
 
-fn staged_records(view: &impl View) -> Result<Vec<(SessionId, String)>, ReadError> {
+pub(super) fn staged_records(view: &impl View) -> Result<Vec<(SessionId, String)>, ReadError> {
     let (prefix, end) = (staged::prefix(), after(&staged::prefix()));
     let parse = |key: &[u8], value: &[u8]| Ok((staged::parse(&key[PREFIX_BYTES..])?, staged::decode(value)?));
     collect(view, &prefix, &end, STAGED_SESSIONS_MAX, parse)

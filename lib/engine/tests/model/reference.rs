@@ -276,6 +276,8 @@ impl Model {
             | Command::Annotate { .. }
             | Command::RecordUses { .. }
             | Command::IndexUses { .. }
+            | Command::Damage { .. }
+            | Command::AbandonSegments { .. }
             | Command::RecallAllowance { .. }
             | Command::GrantAllowance { .. }
             | Command::NearQuota(_)

@@ -99,6 +99,14 @@ impl Meta {
         Ok(files)
     }
 
+    /// All damaged files of the file system, or of this client's tenant.
+    #[doc(hidden)]
+    pub async fn damaged_files(&self) -> Result<Vec<ReportedFile>, FsError> {
+        let mut files = Vec::new();
+        self.visit_damaged(self.root(), |file| files.push(file)).await?;
+        self.with_paths(files).await
+    }
+
     /// The files that have names both inside and outside a tenant. May take `time_max`.
     pub async fn links_between_tenants(&self, time_max: Duration) -> Result<Vec<ReportedFile>, FsError> {
         let deadline = Instant::now() + time_max;

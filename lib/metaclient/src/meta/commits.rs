@@ -1,13 +1,16 @@
 //! Commits that take effect exactly once, however long their answer takes.
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use pando_types::{FsError, InodeId};
+use pando_types::{Command, FeatureLevel, FsError, InodeId, SegmentId};
 
 use super::Meta;
 use crate::calls::Calls;
 use crate::copies::changes::OwnChange;
 use crate::sent_commit::{CommitFate, CommitId, CommitTerms, SentCommit};
+
+const BARRIER_INTERVAL: Duration = Duration::from_millis(50);
 
 #[doc(hidden)]
 impl Meta {
@@ -21,6 +24,24 @@ impl Meta {
         // The commit may have been applied after its call had ended.
         let _change = OwnChange::of_inode(&self.connection().copies, file);
         self.calls.fate(commit, self.connection().deadline()).await
+    }
+
+    /// Has the collector delete those of these segments that no file refers to. They are of one
+    /// slot, and no later commit may name them. Those of an ended session need no such call.
+    pub async fn abandon_segments(&self, mut segments: Vec<SegmentId>) -> Result<(), FsError> {
+        let Some(session) = self.connection().sessions.live() else { return Ok(()) };
+        segments.retain(|id| id.session == session.id && self.level() >= FeatureLevel::ABANDONED_SEGMENTS);
+        let Some(slot) = segments.first().map(|id| id.slot()) else { return Ok(()) };
+        // The command then acknowledges all earlier commits, so the shard refuses late copies.
+        let barrier = session.unacknowledged().end;
+        let deadline = self.connection().deadline();
+        while session.unacknowledged().start < barrier {
+            if Instant::now() >= deadline {
+                return Err(FsError::unavailable("an earlier change has no answer yet"));
+            }
+            tokio::time::sleep(BARRIER_INTERVAL).await;
+        }
+        self.calls.change(slot, Command::AbandonSegments { home: InodeId::new(slot, 0), segments }).await
     }
 
     /// Takes over a commit of the predecessor. Call it before [`Meta::resume_session`].

@@ -8,10 +8,11 @@
 use super::delegation::Delivery;
 use super::size::{self, COMMAND_BYTES, NUMBER_BYTES};
 use super::{
-    CloneFiles, Command, Commit, Create, Decide, Expected, FileCommit, LoggedObject, NearQuota, NewNode, Publish,
-    PublishedContent, Rename, XattrMode, validate,
+    CloneFiles, Command, Commit, Create, DamageChange, Decide, Expected, FileCommit, LoggedObject, NearQuota, NewNode,
+    Publish, PublishedContent, Rename, XattrMode, validate,
 };
 use crate::attr::{AttrChange, FileKind};
+use crate::damage::LOST_RANGES_MAX;
 use crate::error::Errno;
 use crate::file_lock::LockChange;
 use crate::ids::{InodeId, SessionId, SlotId};
@@ -20,7 +21,8 @@ use crate::interim::SnapshotAmendment;
 use crate::level::FeatureLevel;
 use crate::limits::{
     FILE_BYTES_MAX, FILES_PER_CLONE_MAX, INODES_PER_RELEASE_MAX, INODES_PER_RESERVE_MAX, LOCKS_PER_FILE_MAX,
-    NAME_BYTES_MAX, NOTE_BYTES_MAX, NOTES_PER_COMMAND_MAX, STAGED_PLACE_BYTES_MAX, XATTR_VALUE_BYTES_MAX,
+    NAME_BYTES_MAX, NOTE_BYTES_MAX, NOTES_PER_COMMAND_MAX, SEGMENTS_PER_REQUEST_MAX, STAGED_PLACE_BYTES_MAX,
+    XATTR_VALUE_BYTES_MAX,
 };
 use crate::name::FileName;
 use crate::note::Note;
@@ -172,8 +174,8 @@ impl Command {
             CloseSession { .. } | ExpireSession { .. } | SweepSessions { .. } => session_end(self),
             Cancel { home } => bookkeeping(Client).at(*home).since(4),
             Reclaim { inodes } => orphans(Leader, inodes),
-            ForgetSegments { segments } => bookkeeping(Leader).plus_numbers(2 * segments.len()),
-            Unlog { segments } => bookkeeping(Leader).plus_numbers(2 * segments.len()).since(3),
+            ForgetSegments { .. } | Unlog { .. } | AbandonSegments { .. } => segment_list(self),
+            Damage { inode, change } => damage(*inode, change).since(4),
             DropHistory { records } => bookkeeping(Leader).plus_bytes(records.iter().map(size::bytes).sum()),
             SetShardMap(map) => bookkeeping(Leader).plus_bytes(size::shard_map(map)),
             Split { slots, mark, .. } => bookkeeping(Leader).plus_numbers(2 * slots.len()).plus_bytes(mark.len()),
@@ -214,6 +216,7 @@ impl Command {
             | RewindTime(_) | SetProjects(_) | MarkProject { .. } | Retag { .. } | RecallAllowance { .. }
             | GrantAllowance { .. } | NearQuota(_) | Adopt { .. } | Purge { .. } | Repack(_) | SetAccessKey { .. }
             | RecordUses { .. } | IndexUses { .. } | ExpireSession { .. } | Cancel { .. }
+            | Damage { .. } | AbandonSegments { .. }
             | Annotate { .. } | SkipSessions { .. } | CommitLogged(..) | Unlog { .. } | Declare { .. }
             | EndGeneration | Freeze { .. } | Thaw { .. } | SweepSessions { .. } | LinkSlots { .. }
             | Unfragment { .. } | CreateSnapshotAtHome { .. } | DeleteSnapshotAtHome { .. } | AmendSnapshots(_) => {}
@@ -443,6 +446,33 @@ fn session_end(command: &Command) -> CommandFacts<'_> {
         Command::ExpireSession { .. } => bookkeeping(SentBy::Leader).since(4),
         Command::SweepSessions { sessions, .. } => bookkeeping(SentBy::Leader).plus_numbers(sessions.len()).since(3),
         _ => unreachable!("the command ends no session"),
+    }
+}
+
+fn segment_list(command: &Command) -> CommandFacts<'_> {
+    match command {
+        Command::ForgetSegments { segments } => bookkeeping(SentBy::Leader).plus_numbers(2 * segments.len()),
+        Command::Unlog { segments } => bookkeeping(SentBy::Leader).plus_numbers(2 * segments.len()).since(3),
+        Command::AbandonSegments { home, segments } => bookkeeping(SentBy::Client)
+            .at(*home)
+            .plus_numbers(2 * segments.len())
+            .invalid_if(segments.len() > SEGMENTS_PER_REQUEST_MAX, Errno::E2BIG)
+            .since(4),
+        _ => unreachable!("the command is no list of segments"),
+    }
+}
+
+/// A loss is recorded even on a nearly full disk, which may be its cause.
+fn damage(inode: InodeId, change: &DamageChange) -> CommandFacts<'_> {
+    let by_leader = self::change(SentBy::Leader, Touches::Nothing).at(inode);
+    match change {
+        DamageChange::Dropped(ranges) => CommandFacts { repeatable: true, ..attributes_of(inode) }
+            .plus_numbers(2 * ranges.len())
+            .invalid_if(ranges.len() > LOST_RANGES_MAX, Errno::E2BIG),
+        DamageChange::Accept => attributes_of(inode),
+        DamageChange::Audited { missing, stored } => by_leader.plus_numbers(5 * (missing.len() + stored.len())),
+        DamageChange::Mark { .. } => by_leader,
+        DamageChange::Unmark(marks) => by_leader.plus_numbers(2 * marks.len()),
     }
 }
 

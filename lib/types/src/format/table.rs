@@ -245,6 +245,12 @@ formats! {
         1, level 3, since (0, 3, 0), ALWAYS, b"\x01\x07\0\0\0\0\0\0\0\x03\0";
         2, level 4, since (0, 4, 0), ALWAYS, b"\x02\x07\0\0\0\0\0\0\0\x03\0\x05\0\0\0\0\0\0\0";
     }
+    Damage "record of a damaged file" {
+        1, level 4, since (0, 4, 0), ALWAYS, b"\x01\x01\0\x02\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\0\0";
+    }
+    DamageMark "mark of a damaged file" {
+        1, level 4, since (0, 4, 0), ALWAYS, b"\x01\x07\0\0\0\0\0\0\0";
+    }
     InterimSnapshots "record of interim snapshots" {
         1, level 3, since (0, 3, 0), ALWAYS, b"\x01\x01\x01\x03\x04\x01\x07\x01\x02\x04\x01\0\x01\x01\x05\x04\x06";
     }
@@ -329,6 +335,7 @@ formats! {
     Message "message" {
         2, level 2, since (0, 2, 0), until(0, 3, 0), b"\x02\0\0\x01\x02\0\0\x02\0";
         3, level 3, since (0, 3, 0), until(0, 5, 0), b"\x03\0\0\x01\x02\0\0\x02\0\0";
+        4, level 4, since (0, 4, 0), until(0, 5, 0), b"\x04\0\0\x01\x02\0\0\x02\0\0";
     }
     MemberMessage "message of a cache group" {
         1, level 3, since (0, 3, 0), until(0, 5, 0), b"\x01\x04\x03\x04";

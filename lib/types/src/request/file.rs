@@ -6,7 +6,7 @@ use super::access::ReadRoot;
 use super::bandwidth::{BandwidthGrant, QuotaRoom, ReadRoom, TakeBandwidth};
 use super::node_poll::{NodeRecalls, PollNode, SumTotals};
 use super::scan::{AppliedIndex, InodeSum, NameRow, ReadApplied, ScanNames, ScanPage, SumInodes};
-use super::{ListKeptSettings, ListProjects, ReadProjects, RestoreSettings};
+use super::{FoundFiles, ListDamaged, ListKeptSettings, ListProjects, ReadProjects, RestoreSettings};
 use crate::cache_group::{MemberChanges, PollCacheGroup};
 use crate::codec::Since;
 use crate::command::{Envelope, Reply};
@@ -54,6 +54,7 @@ request_group! {
         PollCacheGroup => MemberChanges,
         SendMountSummary => (),
         ReportWorkers => (),
+        ListDamaged => FoundFiles,
     }
 }
 

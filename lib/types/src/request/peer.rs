@@ -10,6 +10,7 @@ use super::access::{CountTenantSessions, ReadInodeProjects, ReadNewerProjects, T
 use super::backup::{ChainReport, ConfigureBackup, ReadChain, ReleaseSegments};
 use super::bandwidth::ReportCommitted;
 use super::copies::{ConfirmReads, ConfirmedReads};
+use super::damage::{AuditExtents, AuditSegments, AuditedSegments, FindDamaged, MarkAncestors};
 use super::placement::{
     AnnounceMap, CheckClients, ConfirmFrozen, EndEpoch, PastPlace, ReadOverdue, ReadShardSizes, ReadSlotLinks,
     SplitGoal, TracePast,
@@ -80,6 +81,10 @@ request_group! {
         ReadShardSizes => BTreeMap<ShardId, u64>,
         ReadInterimChanges => Vec<crate::interim::InterimChange>,
         ListFinishedSnapshots => Vec<crate::snapshot::NamedSnapshot>,
+        FindDamaged => super::FoundFiles,
+        MarkAncestors => InodeId,
+        AuditSegments => AuditedSegments,
+        AuditExtents => Option<AuditExtents>,
     }
 }
 

@@ -145,6 +145,8 @@ responses! {
     MountOverview(crate::mount_summary::MountOverview),
     Uses(Vec<(crate::uses::UseKey, crate::uses::UseRecord)>),
     SharedBytes(super::SharedBytes),
+    AuditedSegments(super::AuditedSegments),
+    NextExtents(Option<super::AuditExtents>),
 }
 
 impl Answer for () {

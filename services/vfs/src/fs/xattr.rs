@@ -5,7 +5,8 @@
 use pando_client::permission;
 use pando_types::command::XattrMode;
 use pando_types::pando_attributes::{
-    CACHE_GROUP, GroupWarmStep, OUTAGE, PandoAttribute, REMOVE_TREE, SYNCED, TIME, UPLOADING, VALUE_BYTES_MAX, WARM,
+    CACHE_GROUP, GroupWarmStep, OUTAGE, PandoAttribute, REMOVE_TREE, SYNCED, TIME, UPLOAD_STATE, UPLOADING,
+    VALUE_BYTES_MAX, WARM,
 };
 use pando_types::project::ProjectAttribute;
 use pando_types::{Errno, FsError, InodeId, XattrName};
@@ -57,6 +58,9 @@ impl KernelRequest {
         }
         if name == UPLOADING.as_bytes() {
             return reply_for_buffer(u8::from(self.client.awaits_upload(inode).await?).to_string().into_bytes(), size);
+        }
+        if name == UPLOAD_STATE.as_bytes() {
+            return reply_for_buffer(self.client.upload_state(inode).await?.value(), size);
         }
         if name == SYNCED.as_bytes() {
             Box::pin(self.client.sync_own_changes()).await?;
@@ -133,7 +137,7 @@ impl KernelRequest {
     pub async fn removexattr(&self, inode: InodeId, name: &[u8]) -> Result<(), FsError> {
         if PandoAttribute::from_name(name) == Some(PandoAttribute::Lost) {
             self.require(Need::open(inode, libc::O_WRONLY)).await?;
-            return self.client.accept_loss(inode);
+            return self.client.accept_damage(inode).await;
         }
         if self.earlier_change()?.is_some() {
             return Ok(());

@@ -110,13 +110,13 @@ fn another_mount_ends_a_loss_only_by_writing_the_lost_range() {
     file.seek(SeekFrom::Start(MIB as u64)).unwrap();
     lose_bytes(&mut file, &team, 100 * KIB);
     assert_errno(sys::close(file), libc::EDQUOT);
-    write(&other, &[1; MIB]).unwrap();
+    let overwrite = |size| OpenOptions::new().write(true).open(&other).unwrap().write_all(&vec![1; size]).unwrap();
+    overwrite(MIB);
     assert_errno(fs::rename(&own, team.join("published")), libc::EDQUOT);
-    write(&other, &vec![1; 2 * MIB]).unwrap();
+    overwrite(2 * MIB);
     fs::rename(&own, team.join("published")).unwrap();
 }
 
-/// Only the mount that has lost the bytes knows of it, and the last rank may use another one.
 #[test]
 fn rank_with_a_lost_file_is_not_done() {
     let pando = up(&[]);
@@ -169,7 +169,7 @@ fn user_who_may_write_a_file_can_accept_its_loss() {
 }
 
 #[test]
-fn loss_follows_a_file_that_another_mount_has_moved() {
+fn another_mount_moves_neither_a_damaged_file_nor_its_directory() {
     pando_tests::needs::pando();
     let setup = SingleServer::start(2);
     let team = limit(setup.mount(0).join("team"), "--bytes 6M");
@@ -177,8 +177,8 @@ fn loss_follows_a_file_that_another_mount_has_moved() {
     fs::create_dir(team.join("from")).unwrap();
     fs::create_dir(team.join("to")).unwrap();
     lose_bytes(&mut File::create(team.join("from/file")).unwrap(), &team, 100);
-    fs::rename(other.join("from/file"), other.join("to/file")).unwrap();
-    assert!(team.join("to/file").exists());
-    assert_errno(fs::rename(team.join("to"), team.join("published")), libc::EDQUOT);
-    fs::rename(team.join("from"), team.join("published")).unwrap();
+    assert_errno(fs::rename(other.join("from/file"), other.join("to/file")), libc::EIO);
+    assert_errno(fs::rename(other.join("from"), other.join("published")), libc::EIO);
+    assert_errno(fs::rename(team.join("from"), team.join("published")), libc::EDQUOT);
+    fs::rename(other.join("to"), other.join("published")).unwrap();
 }

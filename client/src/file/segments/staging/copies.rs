@@ -21,10 +21,13 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::{DiskSegment, StagingArea, StagingDisk};
+use crate::file::segments::objects::rebuild_object;
 use crate::group::CacheGroup;
 
 /// How often a partner asks its writers whether they are still at work.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause after a member has refused to replace a lost copy.
+const RECOPY_PAUSE: Duration = Duration::from_secs(10);
 /// By this time after its start, a client has joined its group.
 const JOINED_TIME: Duration = Duration::from_secs(3);
 
@@ -81,6 +84,7 @@ impl StagingArea {
     pub(crate) fn enter_group(self: &Arc<Self>, group: &Arc<CacheGroup>) {
         self.second_copies.group.get_or_init(|| Arc::downgrade(group));
         group.start_worker(WorkerKind::PartnerCopies, |worker| self.clone().watch_writers(worker, group.clone()));
+        group.start_worker(WorkerKind::PartnerCopies, |worker| self.clone().watch_partners(worker, group.clone()));
         group.start_worker(WorkerKind::PartnerRecords, |worker| self.clone().remove_records(worker, group.clone()));
     }
 
@@ -262,6 +266,28 @@ impl StagingArea {
         }
     }
 
+    async fn watch_partners(self: Arc<Self>, worker: Worker, group: Arc<CacheGroup>) {
+        loop {
+            let is_done = worker.infallible_round(self.replace_lost_copies(&worker, &group)).await;
+            tokio::time::sleep(if is_done { WATCH_INTERVAL } else { RECOPY_PAUSE }).await;
+        }
+    }
+
+    /// Copies the segments again whose partner has left. Returns false if a copy was refused.
+    async fn replace_lost_copies(&self, worker: &Worker, group: &Arc<CacheGroup>) -> bool {
+        let mut alone = Vec::from_iter(self.lock().staged());
+        alone.retain(|(_, segment)| matches!(segment.copy, SecondCopy::At(partner) if group.has_left(partner)));
+        for (id, segment) in alone.into_iter().take_while(|_| group.has_partner()) {
+            let _memory = self.copy_memory(segment.bytes).await;
+            // It was uploaded meanwhile, or its upload reports the loss.
+            let Ok(object) = rebuild_object(&self.disk.staged, id).await else { continue };
+            let Some(partner) = group.send_copy(id, &object).boxed().await else { return false };
+            self.set_copy(id, SecondCopy::At(partner));
+            worker.note_progress();
+        }
+        true
+    }
+
     async fn remove_records(self: Arc<Self>, worker: Worker, group: Arc<CacheGroup>) {
         worker.repeat(WATCH_INTERVAL, || self.remove_finished_records(&group)).await;
     }
@@ -291,12 +317,13 @@ impl StagingArea {
         abandoned
     }
 
-    /// A folder that still has segments of the session registers it again when it returns.
+    /// This client may have had only some of the copies, so the servers must look for the rest. A
+    /// folder that still has segments of the session registers it again when it returns.
     async fn remove_record(&self, session: SessionId) -> Result<(), FsError> {
         match self.metadata.staged().await?.into_iter().find(|(staged, _)| *staged == session) {
             Some((_, location)) if location != self.disk.location => {
                 tracing::info!(location, "the store has all copies that were kept for a writer that is gone");
-                self.metadata.stage(session, location, true).await
+                self.metadata.report_lost(session, location).await
             }
             _ => Ok(()),
         }

@@ -7,16 +7,18 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::extent::FileRange;
+
 /// Maps the start of each range to its end (exclusive).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct RangeSet {
+pub struct RangeSet {
     ranges: BTreeMap<u64, u64>,
     bytes: u64,
 }
 
 impl RangeSet {
     /// Adds `[from, to)`.
-    pub(crate) fn insert(&mut self, from: u64, to: u64) {
+    pub fn insert(&mut self, from: u64, to: u64) {
         if from >= to {
             return;
         }
@@ -38,7 +40,7 @@ impl RangeSet {
     }
 
     /// Removes `[from, to)`.
-    pub(crate) fn remove(&mut self, from: u64, to: u64) {
+    pub fn remove(&mut self, from: u64, to: u64) {
         while let Some((&s, &e)) = self.ranges.range(..to).next_back() {
             if e <= from || from >= to {
                 break;
@@ -54,53 +56,80 @@ impl RangeSet {
         }
     }
 
+    /// Adds all bytes of another set.
+    pub fn merge(&mut self, other: &RangeSet) {
+        other.iter().for_each(|(from, to)| self.insert(from, to));
+    }
+
+    /// Fills all gaps if there are more than `count_max` ranges.
+    pub fn coarsen(&mut self, count_max: usize) {
+        if self.len() > count_max
+            && let Some(first) = self.first()
+            && let Some(end) = self.previous_end(u64::MAX)
+        {
+            self.insert(first, end);
+        }
+    }
+
+    pub fn to_file_ranges(&self) -> Vec<FileRange> {
+        self.iter().map(|(from, to)| FileRange { offset: from, length: to - from }).collect()
+    }
+
     /// The end of the range that contains `at`.
-    pub(crate) fn end_of(&self, at: u64) -> Option<u64> {
+    pub fn end_of(&self, at: u64) -> Option<u64> {
         self.ranges.range(..=at).next_back().map(|(_, &e)| e).filter(|&e| e > at)
     }
 
     /// The start of the range that contains `at`.
-    pub(crate) fn start_of(&self, at: u64) -> Option<u64> {
+    pub fn start_of(&self, at: u64) -> Option<u64> {
         self.ranges.range(..=at).next_back().filter(|(_, end)| **end > at).map(|(start, _)| *start)
     }
 
     /// The start of the first range that starts after `at`.
-    pub(crate) fn next_start(&self, at: u64) -> Option<u64> {
+    pub fn next_start(&self, at: u64) -> Option<u64> {
         self.ranges.range(at + 1..).next().map(|(&s, _)| s)
     }
 
     /// The end of the last range that starts before `at`.
-    pub(crate) fn previous_end(&self, at: u64) -> Option<u64> {
+    pub fn previous_end(&self, at: u64) -> Option<u64> {
         self.ranges.range(..at).next_back().map(|(_, &end)| end)
     }
 
     /// Whether all of `[from, to)` is in the set.
-    pub(crate) fn contains(&self, from: u64, to: u64) -> bool {
+    pub fn contains(&self, from: u64, to: u64) -> bool {
         from >= to || self.end_of(from).is_some_and(|end| end >= to)
     }
 
     /// All ranges, ascending.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
+    pub fn iter(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
         self.ranges.iter().map(|(&s, &e)| (s, e))
     }
 
     /// The first byte in the set.
-    pub(crate) fn first(&self) -> Option<u64> {
+    pub fn first(&self) -> Option<u64> {
         self.ranges.keys().next().copied()
     }
 
     /// Number of ranges.
-    pub(crate) fn len(&self) -> usize {
+    pub fn len(&self) -> usize {
         self.ranges.len()
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.ranges.is_empty()
     }
 
     /// Bytes in the set.
-    pub(crate) fn bytes(&self) -> u64 {
+    pub fn bytes(&self) -> u64 {
         self.bytes
+    }
+}
+
+impl FromIterator<(u64, u64)> for RangeSet {
+    fn from_iter<I: IntoIterator<Item = (u64, u64)>>(ranges: I) -> RangeSet {
+        let mut set = RangeSet::default();
+        ranges.into_iter().for_each(|(from, to)| set.insert(from, to));
+        set
     }
 }
 

@@ -1,0 +1,33 @@
+//! Records and finds damaged files. All calls need [`pando_types::FeatureLevel::DAMAGE`].
+
+use pando_types::command::DamageChange;
+use pando_types::request::{FoundFile, ListDamaged};
+use pando_types::{Attr, Command, FileRange, FsError, InodeId};
+
+use super::Meta;
+use crate::snapshot_inodes::is_snapshot_inode;
+
+#[doc(hidden)]
+impl Meta {
+    /// See [`DamageChange::Dropped`].
+    pub async fn record_damage(&self, inode: InodeId, ranges: Vec<FileRange>) -> Result<Attr, FsError> {
+        self.calls.change(inode.slot(), Command::Damage { inode, change: DamageChange::Dropped(ranges) }).await
+    }
+
+    /// See [`DamageChange::Accept`].
+    pub async fn accept_damage(&self, inode: InodeId) -> Result<(), FsError> {
+        self.calls.change(inode.slot(), Command::Damage { inode, change: DamageChange::Accept }).await
+    }
+
+    /// Visits the damaged files at or below an inode. A snapshot has none.
+    pub async fn visit_damaged(&self, top: InodeId, mut visit: impl FnMut(FoundFile)) -> Result<(), FsError> {
+        let mut next = (!is_snapshot_inode(top)).then_some(InodeId(0));
+        while let Some(from) = next {
+            let request = ListDamaged { top, from };
+            let page = self.calls.ask(request.slot(), request).await?;
+            page.files.into_iter().for_each(&mut visit);
+            next = page.next;
+        }
+        Ok(())
+    }
+}
