@@ -83,6 +83,11 @@ impl ClusterArgs {
         cluster
     }
 
+    /// META, if it is a path on this machine.
+    pub fn local_path(&self) -> anyhow::Result<Option<&Path>> {
+        Ok(self.meta()?.filter(|meta| servers(meta).is_none()).map(Path::new))
+    }
+
     /// META, from the flag, the argument or the variable.
     fn meta(&self) -> anyhow::Result<Option<&str>> {
         let Some(flag) = self.meta_flag.value() else { return Ok(self.meta.as_deref()) };

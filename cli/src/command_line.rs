@@ -82,6 +82,7 @@ enum Verb {
     Rm(verbs::rm::RmArgs),
     Cert(verbs::cert::CertArgs),
     Backup(verbs::backup::BackupArgs),
+    Damaged(verbs::damaged::DamagedArgs),
     Fsck(verbs::fsck::FsckArgs),
     Gc(verbs::gc::GcArgs),
     Completions(verbs::completions::CompletionsArgs),
@@ -150,6 +151,7 @@ pub fn run(cli: &Cli) -> anyhow::Result<ExitCode> {
         Verb::Rm(args) => verbs::rm::run(args, cli.json),
         Verb::Cert(args) => verbs::cert::run(args, cli.json),
         Verb::Backup(args) => block_on(verbs::backup::run(args, cli.json)),
+        Verb::Damaged(args) => verbs::damaged::run(args, cli.json),
         Verb::Fsck(args) => block_on(verbs::fsck::run(args, cli.json)),
         Verb::Gc(args) => block_on(verbs::gc::run(args, cli.json)),
         Verb::Completions(args) => verbs::completions::run(args, definition()),
@@ -171,6 +173,7 @@ fn works_through_mount(verb: &Verb) -> bool {
             | Checkpoint(_)
             | Warm(_)
             | Flush(_)
+            | Damaged(_)
             | Rm(_)
             | Report(_)
             | Query(_)

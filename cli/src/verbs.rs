@@ -15,6 +15,7 @@ pub mod cluster;
 pub mod completions;
 #[cfg(feature = "mount")]
 pub mod csi;
+pub mod damaged;
 pub mod dashboard;
 pub mod du;
 pub mod flush;

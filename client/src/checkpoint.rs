@@ -11,6 +11,7 @@
 //! Invariants:
 //! - `DIR/NAME` is either absent, or complete and from a single attempt.
 //! - Only directories that this module created or marked are deleted.
+//! - The last stored checkpoint is not deleted before a later one is stored (`state.rs`).
 //! - Every call of this file can be repeated after a crash.
 
 use std::io::{self, ErrorKind};
@@ -22,7 +23,9 @@ use pando_types::limits::SETTINGS_FILE_BYTES_MAX;
 
 use crate::unnoted;
 use attempts::Attempt;
+pub use manifest::ChangedFile;
 use mounted::MountedFiles;
+pub use resuming::ResumeOrder;
 
 mod attempts;
 mod clock;
@@ -30,19 +33,51 @@ mod clock;
 pub mod coordinated;
 #[doc(hidden)]
 pub mod files;
+mod keeping;
 #[doc(hidden)]
 pub mod listing;
+mod manifest;
 #[doc(hidden)]
 pub mod mounted;
 #[doc(hidden)]
 pub mod order;
 #[doc(hidden)]
 pub mod ranks;
-mod uploaded;
+#[doc(hidden)]
+pub mod resuming;
+#[doc(hidden)]
+pub mod state;
+#[cfg(test)]
+mod state_test;
 
 /// The file that marks a checkpoint. It holds the number of ranks. Its mtime is the time of
 /// publication, or the start of a save by the Python package's writer for PyTorch.
 pub const MARKER_FILE: &str = ".pando-checkpoint";
+/// The file that names the data files in PyTorch's distributed format.
+const INDEX_FILE: &str = ".metadata";
+
+/// The result of [`state()`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum CheckpointState {
+    /// It is whole, and survives the loss of any client machine.
+    Stored,
+    /// Some of its data is only on staging disks.
+    Staged,
+    /// One of its files is missing, is shorter than it was published, or has lost data.
+    Damaged,
+}
+
+impl CheckpointState {
+    /// The word in listings.
+    pub fn name(self) -> &'static str {
+        match self {
+            CheckpointState::Stored => "stored",
+            CheckpointState::Staged => "staged",
+            CheckpointState::Damaged => "damaged",
+        }
+    }
+}
 
 /// A published checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -61,7 +96,7 @@ pub struct Checkpoint {
 pub struct PruneReport {
     /// The checkpoints that were deleted, or would be.
     pub deleted: Vec<PathBuf>,
-    /// Those that stay because no newer one is known to be wholly in the store.
+    /// Those that stay because newer ones are damaged, or not known to be in the store.
     pub kept_for_upload: Vec<PathBuf>,
 }
 
@@ -90,7 +125,7 @@ pub enum Progress {
 /// before all ranks have started, so an older attempt belongs to an earlier run and is ignored.
 ///
 /// # Errors
-/// `AlreadyExists` if `path` exists.
+/// `AlreadyExists` if `path` exists, unless it is a checkpoint that [`resume_order`] passes over.
 pub fn begin(path: &Path, since: Option<SystemTime>) -> io::Result<PathBuf> {
     ranks::begin(&local_files(), path, since)
 }
@@ -110,6 +145,23 @@ pub fn list(directory: &Path) -> io::Result<(Vec<Checkpoint>, Vec<Staged>)> {
         checkpoints.push(Checkpoint { path: listed.path, time: listed.time, ranks });
     }
     Ok((checkpoints, staged))
+}
+
+/// The state of a published checkpoint. It reads no file's data.
+pub fn state(path: &Path) -> io::Result<CheckpointState> {
+    state::of(&local_files(), path)
+}
+
+/// Finds the latest checkpoint of a directory that this machine can read. Waits for one that
+/// another machine is uploading, until that upload stands still for ten seconds.
+pub fn resume_order(directory: &Path) -> io::Result<ResumeOrder> {
+    resuming::order(&local_files(), directory)
+}
+
+/// The files of a checkpoint that differ from its manifest. None if it has no manifest.
+pub fn changed_files(path: &Path) -> io::Result<Vec<ChangedFile>> {
+    let files = &local_files();
+    manifest::read(files, path)?.map_or(Ok(Vec::new()), |manifest| manifest::changed_files(files, path, &manifest))
 }
 
 fn marked_ranks(path: &Path) -> Option<u32> {

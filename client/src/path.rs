@@ -11,6 +11,8 @@
 
 mod attributes;
 mod batch;
+#[doc(hidden)]
+pub mod checkpoint_files;
 mod names;
 mod open;
 mod protection;

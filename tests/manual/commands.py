@@ -39,7 +39,7 @@ class Topic:
 
 TOPICS = [
     Topic("Running and mounting", ["up", "server", "mount", "umount", "remount"]),
-    Topic("Training and files", ["checkpoint", "warm", "cache", "flush", "rm", "du"]),
+    Topic("Training and files", ["checkpoint", "warm", "cache", "flush", "damaged", "rm", "du"]),
     Topic("Snapshots, clones and trash", ["snapshot", "clone", "trash"]),
     Topic("S3", ["s3", "import"]),
     Topic("Virtual machines", ["virtio", "virtio-device"]),

@@ -1,7 +1,7 @@
 //! Makes the system's clocks show virtual time, so that the real client runs unchanged.
 
 use std::cell::Cell;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use libc::{c_int, clockid_t, timespec};
 use tokio::time::Instant;
@@ -12,7 +12,7 @@ pub const START: Duration = Duration::from_secs(1_800_000_000);
 #[derive(Clone, Copy)]
 enum Source {
     System,
-    Stopped,
+    Stopped(Duration),
     /// The time of the runtime since this instant.
     Runtime(Instant),
 }
@@ -23,7 +23,11 @@ thread_local! {
 
 /// Stops this thread's clocks. Call it before the runtime is built, which takes their time.
 pub fn stop() {
-    SOURCE.set(Source::Stopped);
+    SOURCE.set(Source::Stopped(START));
+}
+
+pub fn stop_at(time: SystemTime) {
+    SOURCE.set(Source::Stopped(time.duration_since(UNIX_EPOCH).unwrap()));
 }
 
 /// Lets this thread's clocks follow its runtime.
@@ -40,7 +44,7 @@ pub unsafe extern "C" fn clock_gettime(clock: clockid_t, time: *mut timespec) ->
     let now = match SOURCE.get() {
         // SAFETY: the arguments are the caller's.
         Source::System => return unsafe { libc::syscall(libc::SYS_clock_gettime, clock, time) } as c_int,
-        Source::Stopped => START,
+        Source::Stopped(time) => time,
         Source::Runtime(began) => {
             // Outside the runtime, tokio asks this function.
             stop();

@@ -39,6 +39,7 @@ mod runs;
 mod scenarios;
 mod shared_names;
 mod snapshots;
+mod threads;
 mod upgrade;
 mod world;
 mod writers;

@@ -1,8 +1,8 @@
 //! Scenarios with the real `client`: programs on three machines write the same files under faults.
 //!
-//! Each kind of program has its own file here, with its oracle. Not here: FUSE, cache groups and
-//! checkpoints.
+//! Each kind of program has its own file here, with its oracle. Not here: FUSE and cache groups.
 
+mod checkpoints;
 mod faults;
 mod file;
 mod job;
@@ -21,9 +21,11 @@ use futures::future::LocalBoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use pando_types::FeatureLevel;
 
+use self::checkpoints::Training;
 use self::faults::Fault;
 use self::job::{Job, Scenario};
 use self::journals::Journals;
+use self::link::LinkState;
 use self::logs::Logs;
 use self::private_files::PrivateFiles;
 use self::publishing::PublishedModel;
@@ -39,8 +41,13 @@ fn scenario(name: &str) -> Scenario {
         "hours" => Scenario { faults: vec![Fault::HoursOfSilence], rounds: 1, ..all },
         "level_3" => Scenario { level: Some(FeatureLevel(3)), ..all },
         "all" => all,
-        "other_publisher" => Scenario { faults: vec![Fault::Crash], publishes_elsewhere: true, ..all },
-        "running_mounts" => Scenario { faults: vec![Fault::Crash], stays_mounted: true, ..all },
+        "other_publisher" => Scenario { faults: Fault::REPORTED.to_vec(), publishes_elsewhere: true, ..all },
+        "running_mounts" => Scenario { stays_mounted: true, ..all },
+        "checkpoints" => {
+            let others =
+                [Fault::LostDisk, Fault::LostDisk, Fault::LostDisk, Fault::Reboot, Fault::Link(LinkState::Down)];
+            Scenario { faults: [Fault::REPORTED, &others].concat(), mostly_stages: true, ..all }
+        }
         other => panic!("there is no scenario writers/{other}"),
     }
 }
@@ -49,6 +56,13 @@ pub async fn run_scenario(name: &str, world: Arc<World>) {
     let job = Job::start(world, scenario(name)).await;
     if name == "races" {
         return tokio::time::timeout(4 * TIMEOUT, races::run_all(&job)).await.expect("a race ends");
+    }
+    if name == "checkpoints" {
+        let training = Training::default();
+        run_under_faults(&job, job.repeat(|| training.run(&job))).await;
+        training.check(&job).await;
+        job.unmount().await;
+        return job.check_nothing_leaks().await;
     }
     let logs = Logs::create(&job).await;
     let journals = Journals::create(&job).await;
@@ -66,16 +80,7 @@ pub async fn run_scenario(name: &str, world: Arc<World>) {
         programs.push(Box::pin(job.repeat(|| private_files.edit(&job, machine))));
     }
     programs.push(Box::pin(job.repeat(|| registers.observe(&job))));
-    let faults = async {
-        faults::inject(&job).await;
-        job.end();
-        tokio::time::sleep(TIMEOUT).await;
-    };
-    tokio::select! {
-        biased;
-        () = programs.collect::<()>() => {}
-        () = faults => panic!("a program hangs, although all faults are repaired"),
-    }
+    run_under_faults(&job, programs.collect::<()>()).await;
 
     job.unmount().await;
     logs.check(&job).await;
@@ -83,6 +88,19 @@ pub async fn run_scenario(name: &str, world: Arc<World>) {
     model.check(&job).await.unwrap();
     private_files.check(&job).await;
     job.check_nothing_leaks().await;
+}
+
+async fn run_under_faults(job: &Job, programs: impl Future<Output = ()>) {
+    let faults = async {
+        faults::inject(job).await;
+        job.end();
+        tokio::time::sleep(TIMEOUT).await;
+    };
+    tokio::select! {
+        biased;
+        () = programs => {}
+        () = faults => panic!("a program hangs, although all faults are repaired"),
+    }
 }
 
 #[test]
@@ -98,6 +116,21 @@ fn acknowledged_data_appears_once_through_crashes_and_full_quotas() {
 #[test]
 fn acknowledged_data_appears_once_after_hours_of_silence() {
     run_seeds("writers/hours", 1);
+}
+
+#[test]
+fn no_machine_publishes_the_damaged_file_of_another() {
+    run_seeds("writers/other_publisher", 4);
+}
+
+#[test]
+fn abandoned_uploads_are_collected_while_their_mounts_run() {
+    run_seeds("writers/running_mounts", 2);
+}
+
+#[test]
+fn job_resumes_from_a_whole_checkpoint_after_staging_disks_are_lost() {
+    run_seeds("writers/checkpoints", 6);
 }
 
 #[test]

@@ -9,7 +9,7 @@ use crate::limits::HELP_COLUMNS_MAX;
 /// Headings and their verbs. Other verbs appear under [`OTHER_VERBS`].
 const VERB_GROUPS: [(&str, &[&str]); 7] = [
     ("Serving and Mounting", &["up", "server", "mount", "umount", "s3", "virtio", "cache", "csi"]),
-    ("File and Training", &["checkpoint", "warm", "flush", "rm", "du", "import"]),
+    ("File and Training", &["checkpoint", "warm", "flush", "damaged", "rm", "du", "import"]),
     ("Snapshot", &["snapshot", "clone", "trash"]),
     ("Data Insight", &["report", "query", "insight", "lineage", "search", "cleanup", "ask", "mcp"]),
     ("Tenant and Limit", &["tenant", "quota", "qos"]),

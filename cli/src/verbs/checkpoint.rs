@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::UNIX_EPOCH;
 
-use pando_client::checkpoint::Progress;
+use pando_client::checkpoint::{CheckpointState, Progress, ResumeOrder, state};
 use pando_process::process::rank;
 use pando_workflows::checkpoint;
 use serde_json::json;
@@ -46,7 +46,12 @@ enum Verb {
         #[command(flatten)]
         listing: NullFlag,
     },
-    /// Read a whole checkpoint, bypassing caches, and verify its checksums
+    /// Print the newest checkpoint that can be read, or nothing if the directory has no checkpoint
+    Latest {
+        /// Directory that holds the checkpoints
+        directory: PathBuf,
+    },
+    /// Read a whole checkpoint, bypassing caches, and verify its file sizes and checksums
     Verify {
         /// The checkpoint, as DIRECTORY/NAME
         path: PathBuf,
@@ -89,6 +94,7 @@ pub fn run(args: &CheckpointArgs, as_json: bool) -> anyhow::Result<ExitCode> {
             output::print(as_json, &json!({ "published": published }), &text)?;
         }
         Verb::List { directory, listing } => list(&args.meta.in_mount(directory)?, listing.format(as_json)?)?,
+        Verb::Latest { directory } => latest(&args.meta.in_mount(directory)?, as_json)?,
         Verb::Verify { path } => return verify(&args.meta.in_mount(path)?, as_json),
         Verb::Discard { directory, dry_run } => {
             let discarded = checkpoint::discard(&args.meta.in_mount(directory)?, *dry_run)?;
@@ -129,26 +135,61 @@ fn show_checkpoints(paths: &[PathBuf], outcome: &str) -> (serde_json::Value, Tex
     (paths.iter().map(|path| path.to_string_lossy()).collect(), text)
 }
 
-fn list(directory: &Path, format: ListFormat) -> anyhow::Result<()> {
-    let (published, unfinished) = checkpoint::list(directory)?;
-    if format == ListFormat::Null {
-        return output::print_null(published.iter().map(|item| &item.path));
+fn resume_order(directory: &Path) -> anyhow::Result<ResumeOrder> {
+    let order = checkpoint::resume_order(directory)?;
+    order.warnings().for_each(|warning| output::report(&warning));
+    Ok(order)
+}
+
+fn latest(directory: &Path, as_json: bool) -> anyhow::Result<()> {
+    let order = resume_order(directory)?;
+    if let Some(path) = order.candidates.first() {
+        return output::print_path(as_json, path);
     }
+    anyhow::ensure!(
+        order.unreadable.is_empty(),
+        "no checkpoint in {} can be read; delete them to start from the beginning",
+        escape::name(directory)
+    );
+    if as_json { output::print(true, &json!({ "path": null }), "") } else { Ok(()) }
+}
+
+fn list(directory: &Path, format: ListFormat) -> anyhow::Result<()> {
+    if format == ListFormat::Null {
+        return output::print_null(resume_order(directory)?.into_paths().iter());
+    }
+    let (published, unfinished) = checkpoint::list(directory)?;
+    let states: Vec<Option<&str>> =
+        published.iter().map(|item| state(&item.path).ok().map(CheckpointState::name)).collect();
     let sizes: Vec<Option<u64>> = published.iter().map(|item| checkpoint::size(&item.path)).collect();
-    let mut rows = vec![["checkpoint", "ranks", "size", "made", "age"].map(str::to_owned)];
-    for (item, bytes) in published.iter().zip(&sizes) {
+    let mut rows = vec![["checkpoint", "ranks", "size", "made", "age", "state"].map(str::to_owned)];
+    for ((item, bytes), state) in published.iter().zip(&sizes).zip(&states) {
         let size = bytes.map_or("?".into(), size::show);
-        rows.push([name(&item.path), item.ranks.to_string(), size, human::date(item.time), human::ago(item.time)]);
+        rows.push([
+            name(&item.path),
+            item.ranks.to_string(),
+            size,
+            human::date(item.time),
+            human::ago(item.time),
+            state.unwrap_or("?").into(),
+        ]);
     }
     for item in &unfinished {
-        rows.push([name(&item.path), format!("{} so far", item.done), "-".into(), "-".into(), "being written".into()]);
+        rows.push([
+            name(&item.path),
+            format!("{} so far", item.done),
+            "-".into(),
+            "-".into(),
+            "being written".into(),
+            "-".into(),
+        ]);
     }
     let mut text =
         Text::from(&format!("{} in {}", human::count(published.len(), "checkpoint"), escape::name(directory)));
     text.push(output::columns(&rows));
-    let published = published.iter().zip(sizes).map(|(item, bytes)| {
+    let published = published.iter().zip(sizes).zip(states).map(|((item, bytes), state)| {
         let seconds = item.time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-        with_name(json!({ "ranks": item.ranks, "time": seconds, "bytes": bytes }), "path", &item.path)
+        with_name(json!({ "ranks": item.ranks, "time": seconds, "bytes": bytes, "state": state }), "path", &item.path)
     });
     let unfinished = unfinished.iter().map(|item| with_name(json!({ "done": item.done }), "path", &item.path));
     let json = json!({ "checkpoints": published.collect::<Vec<_>>(), "staged": unfinished.collect::<Vec<_>>() });

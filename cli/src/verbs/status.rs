@@ -106,6 +106,7 @@ pub(super) fn as_value(address: &str, report: &FullReport) -> Value {
         "leader": root.map(|root| root.leader.0),
         "nodes": nodes::as_values(report),
         "staged": root.map(|root| &root.staged),
+        "damaged_files": report.damaged_files,
         "health": health(report),
         "problems": report.problems,
         "problem_codes": report.coded_problems().codes(),
@@ -139,6 +140,10 @@ fn as_text(address: &str, report: &FullReport) -> output::Text {
         ("nodes", Some(report.nodes.len().to_string())),
         ("shards", Some(report.shard_map.shards.len().to_string())),
         ("backup", backup::as_line(report)),
+        (
+            "damaged files",
+            report.damaged_files.filter(|count| *count > 0).map(|count| format!("{count}; `pando damaged` lists them")),
+        ),
     ];
     let known: Vec<_> = rows.into_iter().filter_map(|(name, value)| Some((name, value?))).collect();
     let mut text = output::table(&known);

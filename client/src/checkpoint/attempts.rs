@@ -16,7 +16,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use super::files::{CheckpointFiles, if_present, if_visible, is_created, parent_of};
 use super::order::ORIGINAL_ATTRIBUTE;
-use super::{MARKER_FILE, refused};
+use super::{MARKER_FILE, manifest, refused};
 
 /// The file that marks the directory of an attempt. Its mtime is the start of the attempt.
 pub(super) const BEGUN: &str = "begun";
@@ -159,8 +159,8 @@ fn holds_files(name: &OsStr) -> bool {
     name.as_bytes().starts_with(FILES.as_bytes())
 }
 
-/// Makes the files below `directory` durable, and fails if one has lost bytes. Only the client that
-/// wrote a file knows of its loss, and another one may publish.
+/// Makes the files below `directory` durable, and fails if one has lost bytes. Below feature
+/// level 4 only its writer knows that, and another client may publish.
 pub(super) fn sync_files(files: &dyn CheckpointFiles, directory: &Path) -> io::Result<()> {
     files.sync_tree(directory)?;
     check_synced_files(files, directory)
@@ -169,7 +169,9 @@ pub(super) fn sync_files(files: &dyn CheckpointFiles, directory: &Path) -> io::R
 /// The checks of [`sync_files`].
 pub(super) fn check_synced_files(files: &dyn CheckpointFiles, directory: &Path) -> io::Result<()> {
     if files.has_lost_files(directory)? {
-        return Err(io::Error::other("a file of the checkpoint has lost bytes; write it again or remove it"));
+        return Err(io::Error::other(
+            "a file of the checkpoint has lost bytes; `pando damaged` names it; write it again or remove it",
+        ));
     }
     // After the check above, because the removal of a file ends its loss.
     if files.exists(&directory.with_file_name(SPOILED))? {
@@ -178,10 +180,12 @@ pub(super) fn check_synced_files(files: &dyn CheckpointFiles, directory: &Path) 
     Ok(())
 }
 
-/// Adds the marker to the files of an attempt. The caller syncs their directory.
+/// Adds the marker with the manifest to the files of an attempt. The caller syncs their directory.
 pub(super) fn write_marker(files: &dyn CheckpointFiles, directory: &Path, ranks: u32) -> io::Result<()> {
     let marker = directory.join(MARKER_FILE);
+    let manifest = manifest::of_tree(files, directory)?;
     files.write(&marker, &marker_bytes(ranks))?;
+    manifest::write(files, &marker, &manifest)?;
     mark_as_original(files, &marker)
 }
 
@@ -204,7 +208,7 @@ pub(super) fn mark_as_original(files: &dyn CheckpointFiles, path: &Path) -> io::
 
 /// The start that [`mark_as_original`] has recorded.
 pub(super) fn recorded_start(files: &dyn CheckpointFiles, path: &Path) -> Option<SystemTime> {
-    let nanoseconds = String::from_utf8(files.attribute(path, ORIGINAL_ATTRIBUTE)?).ok()?.parse().ok()?;
+    let nanoseconds = String::from_utf8(files.attribute(path, ORIGINAL_ATTRIBUTE).ok()??).ok()?.parse().ok()?;
     UNIX_EPOCH.checked_add(Duration::from_nanos(nanoseconds))
 }
 

@@ -4,7 +4,8 @@
 //! Such a save may replace an earlier one. Its data files have new names, so it moves them beside
 //! the old ones, renames its index over the old index, and then deletes the old data.
 //!
-//! Invariant: a save deletes all earlier attempts at its path before it changes that path. So of
+//! Invariants: a checkpoint that is not damaged is replaced only by one that the store has.
+//! A save deletes all earlier attempts at its path before it changes that path. So of
 //! two saves that overlap, the earlier one is either published first, or not at all.
 
 use std::collections::BTreeMap;
@@ -15,12 +16,13 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use pando_types::manifest::{CheckpointManifest, ManifestFile};
+
 use super::attempts::{self, BEGUN, FILES, INNER_ATTEMPTS, hidden_sibling};
 use super::clock::FileClock;
-use super::files::{CheckpointFiles, if_present, is_created, parent_of};
-use super::{MARKER_FILE, refused};
+use super::files::{CheckpointFiles, if_present, if_visible, is_created, parent_of};
+use super::{CheckpointState, INDEX_FILE, MARKER_FILE, manifest, refused, state};
 
-pub(super) const INDEX_FILE: &str = ".metadata";
 /// How often a save takes another number, because other saves begin or end at the same moment.
 const STARTS_MAX: usize = 16;
 
@@ -122,12 +124,20 @@ pub fn publish(files: &dyn CheckpointFiles, path: &Path, save: &WrittenSave) -> 
 }
 
 fn publish_files(files: &dyn CheckpointFiles, path: &Path, save: &WrittenSave) -> io::Result<()> {
-    check_complete(files, save)?;
+    let manifest = check_complete(files, save)?;
     attempts::sync_files(files, &save.directory)?;
     files.write_like(
         &save.directory.join(MARKER_FILE),
         &path.join(MARKER_FILE),
         &attempts::marker_bytes(save.ranks),
+    )?;
+    manifest::write(files, &save.directory.join(INDEX_FILE), &manifest)?;
+    // This one counts if the index is deleted, or replaced by another writer.
+    let index = ManifestFile::new(Path::new(INDEX_FILE), None);
+    manifest::write(
+        files,
+        &save.directory.join(MARKER_FILE),
+        &CheckpointManifest { files: vec![index], is_complete: false },
     )?;
     // Saves in the background can end in another order than that of their steps.
     let start = attempts::start_of(files, &save.directory)?;
@@ -136,6 +146,8 @@ fn publish_files(files: &dyn CheckpointFiles, path: &Path, save: &WrittenSave) -
         files.set_modified(&save.directory.join(name), start)?;
     }
     files.sync_directory(&save.directory)?;
+    // Earlier saves can still end meanwhile.
+    wait_before_replacing(files, path, save)?;
     let begun = attempts::all(files, path)?;
     let own = begun.iter().find(|attempt| attempt.directory == parent_of(&save.directory)).ok_or_else(superseded)?;
     for earlier in begun.iter().filter(|other| other.number <= own.number && *other != own) {
@@ -149,16 +161,18 @@ fn publish_files(files: &dyn CheckpointFiles, path: &Path, save: &WrittenSave) -
         }
     }
     check_replacement(files, path, save.may_replace)?;
+    wait_before_replacing(files, path, save)?;
     replace(files, path, save)
 }
 
 /// Also deletes the data files that the index does not name, such as the empty one of an idle rank.
-fn check_complete(files: &dyn CheckpointFiles, save: &WrittenSave) -> io::Result<()> {
+fn check_complete(files: &dyn CheckpointFiles, save: &WrittenSave) -> io::Result<CheckpointManifest> {
     for entry in files.list(&save.directory)? {
         if is_data(&entry.name) && !save.data_bytes.contains_key(&entry.name) {
             files.remove_listed(&save.directory, &entry)?;
         }
     }
+    let mut manifest = CheckpointManifest { files: Vec::new(), is_complete: true };
     let index = OsString::from(INDEX_FILE);
     for (name, bytes) in save.data_bytes.iter().chain([(&index, &1)]) {
         let found = if_present(files.status(&save.directory.join(name)))?;
@@ -170,8 +184,16 @@ fn check_complete(files: &dyn CheckpointFiles, save: &WrittenSave) -> io::Result
                 format!("the file {} of the checkpoint is missing or too short; save it again", name.display());
             return Err(io::Error::other(reason));
         }
+        manifest.files.push(ManifestFile::new(Path::new(name), found.map(|found| found.size_bytes)));
     }
-    Ok(())
+    Ok(manifest)
+}
+
+fn wait_before_replacing(files: &dyn CheckpointFiles, path: &Path, save: &WrittenSave) -> io::Result<()> {
+    let is_at_risk = files.exists(&path.join(INDEX_FILE))?
+        && files.awaits_upload(path)?
+        && if_visible(state::of(files, path))? != Some(CheckpointState::Damaged);
+    if is_at_risk { state::wait_until_stored(files, &save.directory) } else { Ok(()) }
 }
 
 fn replace(files: &dyn CheckpointFiles, path: &Path, save: &WrittenSave) -> io::Result<()> {
@@ -196,7 +218,10 @@ fn replace(files: &dyn CheckpointFiles, path: &Path, save: &WrittenSave) -> io::
 }
 
 fn check_replacement(files: &dyn CheckpointFiles, path: &Path, may_replace: bool) -> io::Result<()> {
-    if !may_replace && files.exists(&path.join(INDEX_FILE))? {
+    if !may_replace
+        && files.exists(&path.join(INDEX_FILE))?
+        && if_visible(state::obstacle(files, path))?.flatten().is_none()
+    {
         return Err(refused(ErrorKind::AlreadyExists, "this path has a checkpoint; set overwrite=True to replace it"));
     }
     Ok(())

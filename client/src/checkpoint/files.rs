@@ -7,6 +7,8 @@ use std::io::{self, ErrorKind};
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
+use pando_types::pando_attributes::UploadState;
+
 /// The directory that lists the snapshots of its parent.
 pub(super) const SNAPSHOTS: &str = ".snap";
 /// So many names are removed one by one, which frees their space at once.
@@ -82,14 +84,16 @@ pub trait CheckpointFiles {
     /// Makes all names and closed files of this client durable, without a walk. Returns false if
     /// it cannot, or has lost a change anywhere. `directory` only names the file system.
     fn sync_own_changes(&self, directory: &Path) -> bool;
-    /// Whether this client has lost bytes of a file below a directory.
-    fn has_lost_files(&self, directory: &Path) -> io::Result<bool>;
+    /// Whether a file at or below this path is damaged.
+    fn has_lost_files(&self, path: &Path) -> io::Result<bool>;
     /// As [`crate::Client::awaits_upload`].
     fn awaits_upload(&self, path: &Path) -> io::Result<bool>;
+    /// As [`crate::Client::upload_state`]. `None` if the file system does not tell.
+    fn upload_state(&self, directory: &Path) -> io::Result<Option<UploadState>>;
     /// `path` is not a symbolic link.
     fn set_attribute(&self, path: &Path, name: &str, value: &[u8]) -> io::Result<()>;
-    /// `None` also if it cannot be read.
-    fn attribute(&self, path: &Path, name: &str) -> Option<Vec<u8>>;
+    /// `None` if the file or its file system does not have it.
+    fn attribute(&self, path: &Path, name: &str) -> io::Result<Option<Vec<u8>>>;
     fn set_modified(&self, path: &Path, time: SystemTime) -> io::Result<()>;
     /// EACCES unless this user may add and remove the names of a directory.
     fn check_changeable(&self, directory: &Path) -> io::Result<()>;
@@ -141,15 +145,18 @@ impl dyn CheckpointFiles + '_ {
         Ok(false)
     }
 
+    pub(super) fn is_large(&self, directory: &Path) -> bool {
+        let Ok(Some(counts)) = self.counts(directory) else { return false };
+        counts.names > REMOVED_NAMES_MAX || counts.directories > REMOVED_DIRECTORIES_MAX
+    }
+
     pub(super) fn has_many_directories(&self, directory: &Path) -> bool {
         matches!(self.counts(directory), Ok(Some(counts)) if counts.directories > REMOVED_DIRECTORIES_MAX)
     }
 
     /// Detaches a directory that has many names. Returns false if they must be removed one by one.
     pub(super) fn detach_if_large(&self, directory: &Path) -> bool {
-        let Ok(Some(counts)) = self.counts(directory) else { return false };
-        let is_large = counts.names > REMOVED_NAMES_MAX || counts.directories > REMOVED_DIRECTORIES_MAX;
-        is_large && self.detach_tree(directory).is_ok()
+        self.is_large(directory) && self.detach_tree(directory).is_ok()
     }
 
     /// Removes a name of a directory, with all below it, unless it has gone.

@@ -10,17 +10,16 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use pando_types::damage::{DELETED_SUFFIX, REPLACED_SUFFIX};
+
 use super::attempts::{self, Attempt, RANKS, hidden_sibling, split_hidden};
 use super::clock::FileClock;
-use super::coordinated::{INDEX_FILE, is_data, rank_of};
+use super::coordinated::{is_data, rank_of};
 use super::files::{CheckpointFiles, SNAPSHOTS, if_present, if_visible};
-use super::uploaded::{SearchClaim, spare_last_uploaded};
-use super::{MARKER_FILE, PruneReport, Staged, order};
+use super::keeping::{SearchClaim, SparedCheckpoints, spare_needed};
+use super::{INDEX_FILE, MARKER_FILE, PruneReport, Staged, order};
 
-/// The suffix of a checkpoint that is being deleted.
-const DELETED: &str = "deleted";
-
-/// A complete checkpoint.
+/// A published checkpoint.
 #[derive(Debug, Clone)]
 pub struct ListedCheckpoint {
     pub path: PathBuf,
@@ -31,7 +30,7 @@ pub struct ListedCheckpoint {
 }
 
 impl ListedCheckpoint {
-    fn at(files: &dyn CheckpointFiles, path: PathBuf) -> io::Result<Option<ListedCheckpoint>> {
+    pub(super) fn at(files: &dyn CheckpointFiles, path: PathBuf) -> io::Result<Option<ListedCheckpoint>> {
         if let Some(time) = time_of_file(files, &path.join(MARKER_FILE))? {
             return Ok(Some(ListedCheckpoint { path, time, unmarked_ranks: None }));
         }
@@ -41,7 +40,7 @@ impl ListedCheckpoint {
         Ok(last.map(|last| ListedCheckpoint { path, time, unmarked_ranks: Some(last.saturating_add(1)) }))
     }
 
-    fn is_marked(&self) -> bool {
+    pub(super) fn is_marked(&self) -> bool {
         self.unmarked_ranks.is_none()
     }
 
@@ -52,7 +51,7 @@ impl ListedCheckpoint {
     }
 
     /// Whether somebody keeps it, by its permissions or by a snapshot of its own.
-    fn is_protected(&self, files: &dyn CheckpointFiles) -> io::Result<bool> {
+    pub(super) fn is_protected(&self, files: &dyn CheckpointFiles) -> io::Result<bool> {
         if files.check_changeable(&self.path).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied) {
             return Ok(true);
         }
@@ -77,7 +76,7 @@ pub fn list(files: &dyn CheckpointFiles, directory: &Path) -> io::Result<(Vec<Li
     for entry in files.list(directory)?.into_iter().filter(|entry| entry.is_directory || entry.is_symlink) {
         let path = directory.join(&entry.name);
         if let Some((name, suffix)) = split_hidden(&entry.name) {
-            if suffix == DELETED {
+            if suffix == DELETED_SUFFIX || suffix == REPLACED_SUFFIX {
                 continue;
             }
             if let Some(attempt) = Attempt::at(files, path.clone(), suffix)? {
@@ -122,12 +121,18 @@ pub fn prune(files: &dyn CheckpointFiles, directory: &Path, keep: usize) -> io::
 pub(super) fn prune_with_report(files: &dyn CheckpointFiles, directory: &Path, keep: usize) -> io::Result<PruneReport> {
     let (published, staged) = list(files, directory)?;
     let (run, mut old) = all_but_latest(files, directory, published, keep)?;
-    let mut kept_for_upload = Vec::new();
-    if keep > 0 && !old.is_empty() && files.awaits_upload(directory)? {
-        kept_for_upload = match SearchClaim::take(files, directory)? {
-            Some(_claim) => spare_last_uploaded(files, &run, &mut old)?,
-            None => old.drain(..).map(|checkpoint| checkpoint.path).collect(),
-        };
+    let replaced = withdrawn(files, directory, REPLACED_SUFFIX)?;
+    let mut spared = SparedCheckpoints::default();
+    let mut claim = None;
+    if keep > 0 && !(old.is_empty() && replaced.is_empty()) {
+        let is_staging = files.awaits_upload(directory)?;
+        let needs_claim = is_staging || run.first().is_some_and(|latest| files.is_large(&latest.path));
+        claim = if needs_claim { SearchClaim::take(files, directory)? } else { None };
+        if needs_claim && claim.is_none() {
+            spared.paths = old.drain(..).filter(|_| is_staging).map(|checkpoint| checkpoint.path).collect();
+        } else {
+            spared = spare_needed(files, &run, &mut old)?;
+        }
     }
     let latest_old_start = old.iter().find_map(|checkpoint| checkpoint.start(files));
     let mut result = Ok(());
@@ -143,21 +148,33 @@ pub(super) fn prune_with_report(files: &dyn CheckpointFiles, directory: &Path, k
             other => result = result.and(other.map(drop)),
         }
     }
+    drop(claim);
+    let mut unneeded = withdrawn(files, directory, DELETED_SUFFIX)?;
+    unneeded.extend(replaced.into_iter().filter(|(_, time)| keep == 0 || Some(*time) < spared.stored_time));
+    for (path, _) in unneeded {
+        // The check of a user's permissions visits each directory, so one rank is enough.
+        let is_own = deleted.iter().any(|own| hidden_sibling(own, DELETED_SUFFIX).is_ok_and(|own| own == path));
+        if !is_own && files.has_many_directories(&path) && files.wait_until_gone(&path)? {
+            continue;
+        }
+        result = result.and(if_present(remove_marked(files, &path)).map(drop));
+    }
+    result.map(|()| PruneReport { deleted, kept_for_upload: spared.paths })
+}
+
+/// The hidden checkpoints with this suffix, each with the time of its publication.
+fn withdrawn(files: &dyn CheckpointFiles, directory: &Path, suffix: &str) -> io::Result<Vec<(PathBuf, SystemTime)>> {
+    let mut found = Vec::new();
     for entry in files.list(directory)? {
         let path = directory.join(&entry.name);
         if entry.is_directory
-            && split_hidden(&entry.name).is_some_and(|(_, suffix)| suffix == DELETED)
-            && time_of_file(files, &path.join(MARKER_FILE))?.is_some()
+            && split_hidden(&entry.name).is_some_and(|(_, own)| own == suffix)
+            && let Some(time) = time_of_file(files, &path.join(MARKER_FILE))?
         {
-            // The check of a user's permissions visits each directory, so one rank is enough.
-            let is_own = deleted.iter().any(|own| hidden_sibling(own, DELETED).is_ok_and(|own| own == path));
-            if !is_own && files.has_many_directories(&path) && files.wait_until_gone(&path)? {
-                continue;
-            }
-            result = result.and(if_present(remove_marked(files, &path)).map(drop));
+            found.push((path, time));
         }
     }
-    result.map(|()| PruneReport { deleted, kept_for_upload })
+    Ok(found)
 }
 
 /// Whether more checkpoints than are kept have been begun after an attempt, and published.
@@ -182,7 +199,7 @@ fn withdraw(files: &dyn CheckpointFiles, checkpoint: &ListedCheckpoint) -> io::R
     if !checkpoint.is_marked() {
         return remove_unmarked(files, checkpoint);
     }
-    files.rename(&checkpoint.path, &hidden_sibling(&checkpoint.path, DELETED)?)?;
+    files.rename(&checkpoint.path, &hidden_sibling(&checkpoint.path, DELETED_SUFFIX)?)?;
     Ok(true)
 }
 
@@ -197,21 +214,21 @@ pub(super) fn prunable(files: &dyn CheckpointFiles, directory: &Path, keep: usiz
     let (published, staged) = list(files, directory)?;
     let (run, mut old) = all_but_latest(files, directory, published, keep)?;
     let mut kept_for_upload = Vec::new();
-    if keep > 0 && !old.is_empty() && files.awaits_upload(directory)? {
-        kept_for_upload = spare_last_uploaded(files, &run, &mut old)?;
+    if keep > 0 && !old.is_empty() {
+        kept_for_upload = spare_needed(files, &run, &mut old)?.paths;
     }
     let latest_old_start = old.iter().find_map(|checkpoint| checkpoint.start(files));
     let deleted = without_new_saves(old, &staged, latest_old_start).into_iter().map(|checkpoint| checkpoint.path);
     Ok(PruneReport { deleted: deleted.collect(), kept_for_upload })
 }
 
-/// Returns the paths of all checkpoints that count, and the old ones. Lists have the latest first.
+/// Returns all checkpoints that count, and the old ones. Lists have the latest first.
 fn all_but_latest(
     files: &dyn CheckpointFiles,
     directory: &Path,
     mut published: Vec<ListedCheckpoint>,
     keep: usize,
-) -> io::Result<(Vec<PathBuf>, Vec<ListedCheckpoint>)> {
+) -> io::Result<(Vec<ListedCheckpoint>, Vec<ListedCheckpoint>)> {
     // The age of a checkpoint dated in the future is unknown, and so is the state of one that
     // another writer has saved. They are neither counted nor deleted.
     let horizon = FileClock::read(files, directory).horizon();
@@ -241,7 +258,7 @@ fn all_but_latest(
     }
     // An unfinished copy must not pass for the last whole checkpoint.
     run.retain(|(_, is_original)| *is_original || newer_originals == 0);
-    Ok((run.into_iter().map(|(checkpoint, _)| checkpoint.path).collect(), old))
+    Ok((run.into_iter().map(|(checkpoint, _)| checkpoint).collect(), old))
 }
 
 /// Removes the marker last, because a later call only deletes directories that have it.

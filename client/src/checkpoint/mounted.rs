@@ -10,7 +10,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use pando_types::FsError;
-use pando_types::pando_attributes::{PandoAttribute, REMOVE_TREE, SYNCED, TIME, UPLOADING};
+use pando_types::pando_attributes::{
+    PandoAttribute, REMOVE_TREE, SYNCED, TIME, UPLOAD_STATE, UPLOADING, UploadState, VALUE_BYTES_MAX,
+};
 use rustix::fs::{
     Access, AtFlags, CWD, Dir, FileType, Mode, OFlags, StatxFlags, XattrFlags, accessat, getxattr, lsetxattr, openat,
     statx, unlinkat,
@@ -20,9 +22,6 @@ use rustix::io::Errno;
 use super::files::{CheckpointFiles, ListedName, NameCounts, PathStatus, if_present};
 use crate::interruptible::{self, repeat};
 use crate::protection::mounted::{create_like, mkdir_like};
-
-/// Enough for a count in decimal digits.
-const ATTRIBUTE_BYTES_MAX: usize = 20;
 
 /// The files that this process reaches through the kernel.
 pub struct MountedFiles<'a> {
@@ -44,19 +43,9 @@ impl MountedFiles<'_> {
         repeat(self.keep_waiting, || call(&local).map_err(Into::into))
     }
 
-    /// `None` on other file systems and on older mounts, which do not have the attribute.
-    fn lost_files(&self, directory: &Path) -> io::Result<Option<bool>> {
-        self.is_nonzero(directory, PandoAttribute::Lost.name())
-    }
-
-    /// `None` if the file system does not have the attribute.
-    fn is_nonzero(&self, path: &Path, name: &str) -> io::Result<Option<bool>> {
-        let mut count = [0; ATTRIBUTE_BYTES_MAX];
-        match self.call(path, |path| getxattr(path, name, &mut count[..])) {
-            Ok(length) => Ok(Some(count[..length] != *b"0")),
-            Err(error) if matches!(Errno::from_io_error(&error), Some(Errno::OPNOTSUPP | Errno::NODATA)) => Ok(None),
-            Err(error) => Err(error),
-        }
+    /// False on other file systems and on older mounts, which do not have the attribute.
+    fn is_nonzero(&self, path: &Path, name: &str) -> io::Result<bool> {
+        Ok(self.attribute(path, name)?.is_some_and(|count| count != b"0"))
     }
 
     /// Works on descriptors, so that a directory that becomes a symbolic link leads nowhere else.
@@ -96,7 +85,7 @@ impl CheckpointFiles for MountedFiles<'_> {
     }
 
     fn counts(&self, directory: &Path) -> io::Result<Option<NameCounts>> {
-        if self.lost_files(directory)?.is_none() {
+        if self.attribute(directory, TIME)?.is_none() {
             return Ok(None);
         }
         // The kernel may keep the attributes of a fragmented directory for a second.
@@ -106,7 +95,7 @@ impl CheckpointFiles for MountedFiles<'_> {
     }
 
     fn time_of_new_file(&self, directory: &Path) -> Option<SystemTime> {
-        if let Some(nanos) = self.attribute(directory, TIME) {
+        if let Ok(Some(nanos)) = self.attribute(directory, TIME) {
             return Some(SystemTime::UNIX_EPOCH + Duration::from_nanos(str::from_utf8(&nanos).ok()?.parse().ok()?));
         }
         let file = interruptible::open(self.keep_waiting, &self.local(directory), OFlags::WRONLY | OFlags::TMPFILE);
@@ -164,25 +153,32 @@ impl CheckpointFiles for MountedFiles<'_> {
     }
 
     fn sync_own_changes(&self, directory: &Path) -> bool {
-        self.attribute(directory, SYNCED).is_some()
+        matches!(self.attribute(directory, SYNCED), Ok(Some(_)))
     }
 
-    fn has_lost_files(&self, directory: &Path) -> io::Result<bool> {
-        Ok(self.lost_files(directory)? == Some(true))
+    fn has_lost_files(&self, path: &Path) -> io::Result<bool> {
+        self.is_nonzero(path, PandoAttribute::Lost.name())
+    }
+
+    fn upload_state(&self, directory: &Path) -> io::Result<Option<UploadState>> {
+        Ok(self.attribute(directory, UPLOAD_STATE)?.and_then(|value| UploadState::parse(&value)))
     }
 
     fn awaits_upload(&self, path: &Path) -> io::Result<bool> {
-        Ok(self.is_nonzero(path, UPLOADING)? == Some(true))
+        self.is_nonzero(path, UPLOADING)
     }
 
     fn set_attribute(&self, path: &Path, name: &str, value: &[u8]) -> io::Result<()> {
         self.call(path, |path| lsetxattr(path, name, value, XattrFlags::empty()))
     }
 
-    fn attribute(&self, path: &Path, name: &str) -> Option<Vec<u8>> {
-        let mut value = [0; ATTRIBUTE_BYTES_MAX];
-        let length = self.call(path, |path| getxattr(path, name, &mut value[..])).ok()?;
-        Some(value[..length].to_vec())
+    fn attribute(&self, path: &Path, name: &str) -> io::Result<Option<Vec<u8>>> {
+        let mut value = vec![0; VALUE_BYTES_MAX];
+        match self.call(path, |path| getxattr(path, name, &mut value[..])) {
+            Ok(length) => Ok(Some(value[..length].to_vec())),
+            Err(error) if matches!(Errno::from_io_error(&error), Some(Errno::OPNOTSUPP | Errno::NODATA)) => Ok(None),
+            Err(error) => Err(error),
+        }
     }
 
     fn set_modified(&self, path: &Path, time: SystemTime) -> io::Result<()> {

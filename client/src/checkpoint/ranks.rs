@@ -13,7 +13,7 @@ use std::time::SystemTime;
 use super::attempts::{self, Attempt, BEGUN, FILES, RANKS, hidden_sibling};
 use super::clock::FileClock;
 use super::files::{CheckpointFiles, if_present, is_created, parent_of};
-use super::{MARKER_FILE, Progress, refused};
+use super::{MARKER_FILE, Progress, refused, resuming};
 
 /// The directory with a file for each rank that has joined the attempt.
 const JOINED: &str = "joined";
@@ -24,6 +24,8 @@ const TOTAL: &str = "total-";
 const PUBLISHER: &str = "publisher";
 /// With more ranks, none does work that another does too, or that grows with their number.
 const FEW_RANKS_MAX: u32 = 16;
+/// The publisher lists the files of all ranks, so the others wait once more for each so many.
+const RANKS_PER_WAIT: u32 = 256;
 const NAME_TAKEN: &str = "another attempt has taken this name; it has no files of this one";
 
 /// The attempt that a rank writes to.
@@ -72,7 +74,7 @@ fn join_once(files: &dyn CheckpointFiles, attempt: &Path, rank: u32) -> io::Resu
 }
 
 fn prepare(files: &dyn CheckpointFiles, path: &Path) -> io::Result<()> {
-    if files.exists(path)? {
+    if files.exists(path)? && !resuming::set_aside_if_unreadable(files, path)? {
         return Err(refused(ErrorKind::AlreadyExists, "this name exists already; choose another one"));
     }
     if path.file_name().and_then(|name| name.to_str()).is_none_or(|name| name.starts_with('.')) {
@@ -185,7 +187,7 @@ fn report(
             return Ok(Progress::Waiting(done));
         }
         if ranks > FEW_RANKS_MAX {
-            become_publisher(files, own)?;
+            become_publisher(files, own, ranks)?;
             cleans_up = true;
         }
         // A rank that disagrees may have left its mark before it noticed.
@@ -218,11 +220,15 @@ fn report(
 }
 
 /// Returns once this rank should publish. Fails if the attempt has gone meanwhile.
-fn become_publisher(files: &dyn CheckpointFiles, own: &JoinedAttempt) -> io::Result<()> {
+fn become_publisher(files: &dyn CheckpointFiles, own: &JoinedAttempt, ranks: u32) -> io::Result<()> {
     if is_created(files.create_new(&own.directory.with_file_name(PUBLISHER)))? {
         return Ok(());
     }
-    files.wait_until_gone(&own.directory)?;
+    for _ in 0..ranks.div_ceil(RANKS_PER_WAIT) {
+        if files.wait_until_gone(&own.directory)? {
+            break;
+        }
+    }
     check_present(files, own)
 }
 

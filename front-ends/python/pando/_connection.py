@@ -526,7 +526,7 @@ class Connection:
         self._call(path, lambda link, at: link.checkpoints.finish(at, joined, rank, ranks))
 
     def checkpoints(self, directory: PathName) -> list[str]:
-        """The paths of the complete checkpoints in a directory, latest first."""
+        """The paths of the checkpoints in a directory, from the latest one that can be read."""
         return self._in_run(directory, lambda link, at: link.checkpoints.published(at))
 
     def prune_checkpoints(self, directory: PathName, keep: int) -> list[str]:

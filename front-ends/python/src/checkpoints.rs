@@ -11,14 +11,14 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use pando_client::checkpoint::coordinated::{self, WrittenSave};
 use pando_client::checkpoint::files::CheckpointFiles;
-use pando_client::checkpoint::listing;
 use pando_client::checkpoint::mounted::MountedFiles;
 use pando_client::checkpoint::ranks::{self, JoinedAttempt};
+use pando_client::checkpoint::{listing, resuming};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 
 use crate::cluster::ClusterTransport;
-use crate::cluster_files::ClusterFiles;
+use crate::cluster_files::cluster_files;
 use crate::convert::{from_io, os_error};
 use crate::mount_point::MountPoint;
 use crate::signals::detached;
@@ -52,7 +52,7 @@ impl Checkpoints {
                     let keep_waiting = || signals.check().is_ok();
                     call(&MountedFiles { prefix: &mount.prefix, keep_waiting: &keep_waiting }).map_err(from_io)
                 }),
-                CheckpointTransport::Cluster(transport) => call(&ClusterFiles { transport, signals }).map_err(from_io),
+                CheckpointTransport::Cluster(transport) => call(&cluster_files(transport, signals)).map_err(from_io),
             })
         });
         result?.map_err(os_error)
@@ -99,10 +99,13 @@ impl Checkpoints {
         self.run(py, |files| coordinated::publish(files, as_path(path), &save))
     }
 
-    /// The published checkpoints, latest first.
+    /// The published checkpoints, from the latest one that can be read.
     fn published(&self, py: Python<'_>, directory: &[u8]) -> PyResult<Vec<OsString>> {
-        let (published, _) = self.run(py, |files| listing::list(files, as_path(directory)))?;
-        Ok(published.into_iter().map(|checkpoint| checkpoint.path.into()).collect())
+        let order = self.run(py, |files| resuming::order(files, as_path(directory)))?;
+        for warning in order.warnings() {
+            py.import("warnings")?.call_method1("warn", (warning,))?;
+        }
+        Ok(texts(order.into_paths()))
     }
 
     fn discard(&self, py: Python<'_>, directory: &[u8]) -> PyResult<Vec<OsString>> {

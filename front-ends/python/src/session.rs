@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use nix::libc;
 use nix::unistd::{getegid, geteuid, getgroups};
 use pando_client::checkpoint::files::CheckpointFiles;
+use pando_client::path::checkpoint_files::entries;
 use pando_client::path::{OpenOptions, PathClient, PathFile, RenameMode, SetTime, User};
 use pando_client::protection::FILE_MODE;
 use pando_client::{CacheGroupConfig, Client, ClientConfig, Errno, FsError, InodeId, TenantName, Tls, TlsFiles};
@@ -20,7 +21,7 @@ use crate::batches::Batches;
 use crate::buffers::{LentBuffer, writable};
 use crate::checkpoints::Checkpoints;
 use crate::cluster::{self, ClusterTransport, ProcessRuntime};
-use crate::cluster_files::{ClusterFiles, entries};
+use crate::cluster_files::cluster_files;
 use crate::convert::{StatusFields, from_io, os_error, status_fields};
 use crate::limits::MEMORY_BYTES_DEFAULT;
 use crate::outage_log::OutageLog;
@@ -180,7 +181,7 @@ impl ClusterSession {
         if !removed.as_ref().is_err_and(|error| error.errno == Errno::EOPNOTSUPP) {
             return removed.map_err(os_error);
         }
-        let removed = detached(py, |signals| Ok(ClusterFiles { transport, signals }.remove_tree(path)))?;
+        let removed = detached(py, |signals| Ok(cluster_files(transport, signals).remove_tree(path)))?;
         removed.map_err(|error| os_error(from_io(error)))
     }
 

@@ -30,6 +30,7 @@ pub mod intent;
 pub mod interim;
 pub mod level;
 pub mod limits;
+pub mod manifest;
 pub mod mount_summary;
 pub mod name;
 pub mod note;

@@ -40,6 +40,23 @@ pub(crate) fn staged(file: &File) -> io::Result<StagedBytes> {
     StagedBytes::parse(&value[..length]).map_err(io::Error::other)
 }
 
+/// The number of damaged files at or below a path. 0 outside a mount.
+pub(crate) fn damaged_count(path: &Path) -> io::Result<u64> {
+    let mut value = [0; NUMBERS_BYTES_MAX];
+    match getxattr(path, PandoAttribute::Lost.name(), &mut value).map_err(io::Error::from) {
+        Ok(length) => String::from_utf8_lossy(&value[..length]).parse().map_err(io::Error::other),
+        Err(error) if is_absent(&error) => Ok(0),
+        Err(error) => Err(error),
+    }
+}
+
+pub(crate) fn refuse_damaged(file: &Path) -> io::Result<()> {
+    if damaged_count(file)? > 0 {
+        return Err(io::Error::other("it has lost bytes; write it again or remove it"));
+    }
+    Ok(())
+}
+
 pub(crate) fn warm_in_group(file: &File, step: GroupWarmStep) -> io::Result<GroupWarmResult> {
     let mut value = [0; NUMBERS_BYTES_MAX];
     let length = fgetxattr(file, step.name(), &mut value)?;

@@ -4,13 +4,17 @@
 //! for a mount, sizes, verification and dry runs.
 //! Invariant: counts and sizes cover the files of the job, without the checkpoint's marker file.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::SystemTime;
 
-use pando_client::checkpoint::{self, Checkpoint, MARKER_FILE, Progress, PruneReport, Staged};
+use pando_client::checkpoint::{
+    self, ChangedFile, Checkpoint, MARKER_FILE, Progress, PruneReport, ResumeOrder, Staged,
+};
 
+use crate::attributes;
 use crate::error::{PathContext, Result};
 use crate::file_walk::{FileCounts, FileWalk, OnWalkEvent, VisitPath, WalkEvent, WalkWorker, measure, search_tree};
 use crate::limits::WALK_THREADS;
@@ -35,18 +39,43 @@ pub fn list(directory: &Path) -> Result<(Vec<Checkpoint>, Vec<Staged>)> {
     checkpoint::list(directory).context("list", directory)
 }
 
+/// See [`checkpoint::resume_order`].
+pub fn resume_order(directory: &Path) -> Result<ResumeOrder> {
+    refuse_empty_mount_point(directory)?;
+    checkpoint::resume_order(directory).context("list", directory)
+}
+
 /// The size of a checkpoint in bytes, or `None` if a part of it is not accessible.
 pub fn size(path: &Path) -> Option<u64> {
     let total = measure(|visit| search_job_files(path, visit), &AtomicBool::new(false)).ok()?;
     (total.failed == 0).then_some(total.bytes)
 }
 
-/// Reads a checkpoint without caches, which makes the mount verify all its checksums.
+/// Compares a checkpoint with its manifest, and reads it without caches, which makes the mount
+/// verify all its checksums.
 pub fn verify(path: &Path, on_event: OnWalkEvent) -> Result<FileCounts> {
     refuse_empty_mount_point(path)?;
+    let changed = checkpoint::changed_files(path).context("read", path)?;
+    let changed: BTreeMap<&Path, &ChangedFile> = changed.iter().map(|file| (file.path.as_path(), file)).collect();
+    let has_damage = attributes::damaged_count(path).context("read", path)? > 0;
+    let search = |visit: VisitPath| search_job_files(path, &mut |file| changed.contains_key(&*file) || visit(file));
+    let check = |worker: &mut WalkWorker, file: &Path| {
+        if has_damage {
+            attributes::refuse_damaged(file)?;
+        }
+        worker.read_direct(file)
+    };
     let mut counts = FileWalk { threads: WALK_THREADS, skip_missing: false, is_repeatable: true, on_event }
-        .run(|visit| search_job_files(path, visit), |worker, file| worker.read_direct(file))
+        .run(search, check)
         .context("read", path)?;
+    for ChangedFile { path, published_bytes, bytes } in changed.values() {
+        let reason = match bytes {
+            Some(bytes) => format!("it has {bytes} bytes, and was published with {published_bytes}"),
+            None => "it was published with the checkpoint, and is missing".into(),
+        };
+        counts.failed += 1;
+        on_event(WalkEvent::Failed { path, error: io::Error::other(reason) });
+    }
     // An unreadable marker is a failure, because it holds the number of ranks.
     let marker = path.join(MARKER_FILE);
     if marker.is_file()

@@ -27,7 +27,7 @@ pub fn flush(path: &Path, timeout: Duration, on_event: OnWalkEvent) -> Result<Fi
 
 fn wait_until_stored(worker: &WalkWorker, path: &Path, deadline: Option<Instant>) -> io::Result<()> {
     let file = unnoted::open(path)?;
-    file.sync_all()?;
+    let mut sync_failure = file.sync_all().err();
     loop {
         let StagedBytes { staged, lost } = match attributes::staged(&file) {
             Err(error) if attributes::is_absent(&error) => Err(io::Error::other("it is not in a mount of Pando")),
@@ -35,6 +35,9 @@ fn wait_until_stored(worker: &WalkWorker, path: &Path, deadline: Option<Instant>
         }?;
         if lost > 0 {
             return Err(io::Error::other(format!("{} lost with a staging disk", bytes_are(lost))));
+        }
+        if let Some(error) = sync_failure.take() {
+            return attributes::refuse_damaged(path).and(Err(error));
         }
         if staged == 0 {
             worker.count_bytes(file.metadata()?.len());

@@ -16,6 +16,7 @@ pub mod cleanup;
 pub mod clone;
 mod clone_directory;
 mod clone_watch;
+pub mod damaged;
 pub mod diff;
 pub mod du;
 mod error;

@@ -45,7 +45,10 @@ fn checkpoints_are_listed_with_size_and_date_and_pruned_by_name() {
     }
     let listed = shown(top, "checkpoint list run");
     let row: Vec<&str> = listed.lines().nth(2).unwrap().split_whitespace().collect();
-    assert!(matches!(row[..], ["step-2", "1", "4.0", "KiB", date, _, "s", "ago"] if date.ends_with('Z')), "{listed}");
+    assert!(
+        matches!(row[..], ["step-2", "1", "4.0", "KiB", date, _, "s", "ago", "stored"] if date.ends_with('Z')),
+        "{listed}"
+    );
     assert_eq!(shown(top, "checkpoint prune run --keep 1 --dry-run"), "1 checkpoint would be deleted\n  step-1\n");
     assert_eq!(shown(top, "checkpoint prune run --keep 1"), "1 checkpoint deleted\n  step-1\n");
     shown(top, "checkpoint begin run/step-3");

@@ -62,7 +62,7 @@ mod error {
 }
 
 /// The decoders other than those of stored values, which are selected by their [`KeyKind`] byte.
-const DECODERS: [fn(&[u8]); 17] = [
+const DECODERS: [fn(&[u8]); 18] = [
     |bytes| message::<LogEntry>(Format::LogEntry, bytes),
     |bytes| message::<Command>(Format::LogEntry, bytes),
     |bytes| message::<Reply>(Format::StoredReply, bytes),
@@ -80,6 +80,7 @@ const DECODERS: [fn(&[u8]); 17] = [
     |bytes| message::<MemberRequest>(Format::MemberMessage, bytes),
     |bytes| message::<MemberAnswer>(Format::MemberMessage, bytes),
     |bytes| message::<PieceHeader>(Format::PieceFile, bytes),
+    |bytes| drop(pando_types::manifest::CheckpointManifest::decode(bytes)),
 ];
 
 seed_with!(|| {

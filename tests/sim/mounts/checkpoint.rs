@@ -1,37 +1,27 @@
 //! Runs the real checkpoint protocol on a simulated mount.
-//!
-//! The protocol makes blocking calls, so each rank has a thread. The simulation stands still while
-//! that thread runs, which keeps a run repeatable.
 
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, mpsc};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use futures::future::BoxFuture;
 use pando_client::checkpoint::files::{CheckpointFiles, ListedName, NameCounts, PathStatus, if_present};
+use pando_client::path::checkpoint_files::CallWaiter;
 use pando_types::command::XattrMode;
+use pando_types::pando_attributes::UploadState;
 use pando_types::{Attr, Errno, FileKind, FsError, InodeId, XattrName};
 
 use super::mount::SimMount;
-use crate::clock;
+use crate::threads::{ThreadCalls, run_program};
 
 /// The calls of one rank.
 pub struct RankFiles {
     mount: Arc<SimMount>,
-    calls: mpsc::Sender<BoxFuture<'static, ()>>,
+    calls: ThreadCalls,
 }
 
 pub async fn run_rank(mount: Arc<SimMount>, rank: impl FnOnce(&RankFiles) + Send + 'static) {
-    let (calls, next) = mpsc::channel();
-    let thread = std::thread::spawn(move || {
-        clock::stop();
-        rank(&RankFiles { mount, calls });
-    });
-    loop {
-        let Ok(call) = next.recv() else { return thread.join().unwrap() };
-        call.await;
-    }
+    run_program(|calls| rank(&RankFiles { mount, calls })).await;
 }
 
 impl RankFiles {
@@ -40,10 +30,7 @@ impl RankFiles {
         T: Send + 'static,
         F: Future<Output = Result<T, FsError>> + Send + 'static,
     {
-        let (answer, answered) = mpsc::channel();
-        let call = call(self.mount.clone(), path.to_str().unwrap().to_owned());
-        self.calls.send(Box::pin(async move { drop(answer.send(call.await)) })).unwrap();
-        answered.recv().unwrap().map_err(|error| io::Error::from_raw_os_error(error.errno.0))
+        self.calls.wait(call(self.mount.clone(), path.to_str().unwrap().to_owned()))
     }
 
     fn stat(&self, path: &Path) -> io::Result<Attr> {
@@ -161,8 +148,12 @@ impl CheckpointFiles for RankFiles {
         true
     }
 
-    fn has_lost_files(&self, _: &Path) -> io::Result<bool> {
-        Ok(false)
+    fn has_lost_files(&self, path: &Path) -> io::Result<bool> {
+        self.call(path, |mount, path| async move {
+            let mut is_damaged = false;
+            mount.meta.visit_damaged(mount.walk(InodeId::ROOT, &path).await?, |_| is_damaged = true).await?;
+            Ok(is_damaged)
+        })
     }
 
     fn awaits_upload(&self, path: &Path) -> io::Result<bool> {
@@ -177,10 +168,15 @@ impl CheckpointFiles for RankFiles {
         })
     }
 
-    fn attribute(&self, path: &Path, name: &str) -> Option<Vec<u8>> {
+    fn attribute(&self, path: &Path, name: &str) -> io::Result<Option<Vec<u8>>> {
         let name = XattrName::new(name.as_bytes()).unwrap();
-        self.call(path, |mount, path| async move { mount.meta.getxattr(mount.stat(&path).await?.inode, &name).await })
-            .ok()
+        self.call(path, |mount, path| async move {
+            Ok(mount.meta.getxattr(mount.stat(&path).await?.inode, &name).await.ok())
+        })
+    }
+
+    fn upload_state(&self, _: &Path) -> io::Result<Option<UploadState>> {
+        Ok(None)
     }
 
     fn set_modified(&self, _: &Path, _: SystemTime) -> io::Result<()> {

@@ -23,6 +23,8 @@ pub enum Fault {
     /// The successor comes when the session may have expired.
     LateSuccessor,
     Reboot,
+    /// A machine that could not upload comes back with an empty staging disk.
+    LostDisk,
     FullQuota,
     /// All machines are frozen for longer than the servers remember a closed session.
     HoursOfSilence,
@@ -39,6 +41,9 @@ impl Fault {
         Fault::StoreDown,
         Fault::Replacement,
     ];
+    /// With these, the servers stay in reach of a mount that loses data.
+    pub const REPORTED: &[Fault] =
+        &[Fault::Crash, Fault::Crash, Fault::StoreDown, Fault::FullQuota, Fault::Replacement];
     /// These may take data that is not acknowledged yet.
     pub const LOSSES: &[Fault] =
         &[Fault::Crash, Fault::Crash, Fault::Crash, Fault::LateSuccessor, Fault::Reboot, Fault::FullQuota];
@@ -85,16 +90,17 @@ async fn apply(job: &Job, machine: &Machine, fault: Fault) {
             faults::repair_all(world).await;
         }
         Fault::StoreDown => {
-            for operation in [StoreOperation::Put, StoreOperation::Get] {
-                machine.store_faults.inject(operation, pando_segments::Fault::Refuse, u32::MAX);
-            }
-            outage(job).await;
+            store_outage(job, machine).await;
             machine.store_faults.clear();
         }
         Fault::Replacement => machine.replace().await,
         Fault::Crash => machine.crash(Duration::ZERO).await,
         Fault::LateSuccessor => machine.crash(outage_time(job)).await,
-        Fault::Reboot => machine.reboot().await,
+        Fault::Reboot => machine.reboot(false).await,
+        Fault::LostDisk => {
+            store_outage(job, machine).await;
+            machine.reboot(true).await;
+        }
         Fault::FullQuota => {
             let directory = *world.random.pick(&job.directories);
             let bytes = Limit { hard: Some(1), ..Limit::default() };
@@ -112,6 +118,13 @@ async fn apply(job: &Job, machine: &Machine, fault: Fault) {
             machine.link.set(LinkState::Up);
         }
     }
+}
+
+async fn store_outage(job: &Job, machine: &Machine) {
+    for operation in [StoreOperation::Put, StoreOperation::Get] {
+        machine.store_faults.inject(operation, pando_segments::Fault::Refuse, u32::MAX);
+    }
+    outage(job).await;
 }
 
 /// Mostly longer than a call's deadline and than a session.

@@ -26,6 +26,7 @@ pub struct Scenario {
     pub level: Option<FeatureLevel>,
     /// A file is renamed by another machine than its writer.
     pub publishes_elsewhere: bool,
+    pub mostly_stages: bool,
     /// The store must become empty while the mounts are running.
     pub stays_mounted: bool,
 }
@@ -57,7 +58,7 @@ impl Job {
         // Most of a run's time goes to Raft, which other scenarios test.
         let nodes = if world.seed.is_multiple_of(4) { 3 } else { 1 };
         world.start_cluster(nodes, world.random.between(1, 3) as usize).await;
-        let observer = Machine::boot(&world, "observer").await;
+        let observer = Machine::boot(&world, "observer", false).await;
         let mut directories = Vec::new();
         for number in 0..4 {
             let node = NewNode::Directory { slot: InodeId::ROOT.slot() };
@@ -65,7 +66,8 @@ impl Job {
         }
         let mut machines = Vec::new();
         for name in ["a", "b", "c"] {
-            machines.push(Machine::boot(&world, name).await);
+            let has_staging = world.random.below(4) < if scenario.mostly_stages { 3 } else { 1 };
+            machines.push(Machine::boot(&world, name, has_staging).await);
         }
         Job { world, scenario, machines, observer, directories, last_number: Cell::new(0), has_ended: Cell::new(false) }
     }

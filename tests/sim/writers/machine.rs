@@ -47,7 +47,7 @@ impl Keeper for NoCache {
 
 impl Machine {
     /// Mounts with random options.
-    pub async fn boot(world: &Arc<World>, name: &str) -> Machine {
+    pub async fn boot(world: &Arc<World>, name: &str, has_staging: bool) -> Machine {
         let name = format!("{MOUNT}-{name}");
         let random = &world.random;
         let mut config = ClientConfig {
@@ -56,7 +56,7 @@ impl Machine {
             async_close: random.one_in(3),
             ..ClientConfig::default()
         };
-        if random.one_in(4) {
+        if has_staging {
             // The servers record the path, so it must be the same in each run.
             std::env::set_current_dir(&world.dir).unwrap();
             config.staging = Some(Staging { folder: Path::new("/proc/self/cwd").join(&name), bytes_max: 1 << 30 });
@@ -118,9 +118,13 @@ impl Machine {
         self.start(state).await;
     }
 
-    /// Only the staging folder survives.
-    pub async fn reboot(&self) {
+    /// At most the staging folder survives.
+    pub async fn reboot(&self, loses_disk: bool) {
         self.kill(self.process.send_replace(None).unwrap());
+        if let Some(staging) = self.config.staging.as_ref().filter(|_| loses_disk) {
+            std::fs::remove_dir_all(&staging.folder).unwrap();
+        }
+        self.store_faults.clear();
         self.reboots.set(self.reboots.get() + 1);
         self.handles.take();
         self.start(MountState::create().unwrap()).await;

@@ -319,6 +319,9 @@ formats! {
     PieceFile "piece of a cache group" {
         1, level 3, since (0, 3, 0), ALWAYS, b"\x01\x01\0\x05\x01\x07";
     }
+    CheckpointManifest "manifest of a checkpoint" {
+        1, level 4, since (0, 4, 0), ALWAYS, b"\x01\x01\x03a/b\x01\x07\x01";
+    }
     StagingFolder "staging folder" {
         1, level 1, since (0, 1, 0), ALWAYS, b"c/db/3-4";
     }

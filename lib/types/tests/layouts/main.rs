@@ -42,6 +42,7 @@ const FORMATS: &[(Format, Trace)] = &[
     (Format::MapFile, layout::<ShardMap>),
     (Format::PieceFile, layout::<PieceHeader>),
     (Format::MemberMessage, || &layout::<MemberRequest>() | &layout::<MemberAnswer>()),
+    (Format::CheckpointManifest, layout::<pando_types::manifest::CheckpointManifest>),
     (Format::BackupObject, layout::<BackupObject>),
     (Format::Message, || &layout::<RequestMessage>() | &layout::<ResponseMessage>()),
 ];
