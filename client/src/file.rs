@@ -1,7 +1,7 @@
 //! File content, from the open to the last close.
 //!
-//! - `open_files.rs` opens and closes files. `handle.rs` is one handle, `open_file.rs` is shared by
-//!   all handles of an inode, and `state.rs` is the inode's content as this client sees it.
+//! - `open_files.rs` opens and closes files. `open_handle.rs` is one handle, and `open_file.rs` is
+//!   shared by all handles of an inode. It drives the inode's state machine, `state.rs`.
 //! - `write.rs` buffers and uploads bytes, `commit.rs` makes them part of the file, and `read.rs`
 //!   reads them.
 //! - `segments.rs` reaches the object store and the staging disk, and `metadata.rs` the servers.
@@ -29,22 +29,27 @@ mod metadata;
 mod metrics;
 mod open_file;
 mod open_files;
+mod open_handle;
 mod open_table;
+mod orphan_queue;
 mod orphans;
 mod projects;
 mod read;
 pub(crate) mod receipt;
 mod reclaim;
 pub(crate) mod segments;
+mod start;
 mod state;
 pub(crate) mod take_over;
+mod traffic;
 mod transfers;
 pub(crate) mod unstored;
 mod write;
 
 pub(crate) use metadata::{Committed, Metadata, OutgoingCommit};
+pub(crate) use open_files::Files;
 pub use open_files::{BUFFER_BYTES_MIN, Usage};
-pub(crate) use open_files::{Buffers, Files};
+pub(crate) use start::Buffers;
 
 #[cfg(test)]
 #[path = "file/testing_test.rs"]

@@ -116,6 +116,7 @@ struct FileLockState {
     /// The content of `record`.
     saved: Option<SavedLocks>,
     record: StateRecord,
+    lost_record: StateRecord,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -128,6 +129,13 @@ pub(crate) struct SavedLocks {
 
 impl Saved for SavedLocks {
     const KIND: StateKind = StateKind::FileLocks;
+}
+
+#[derive(Serialize, Deserialize)]
+struct LostLocks(InodeId, Vec<Lock>);
+
+impl Saved for LostLocks {
+    const KIND: StateKind = StateKind::LostLocks;
 }
 
 impl FileLockState {
@@ -195,6 +203,11 @@ impl LockedFile {
     }
 
     fn save(&self, state: &mut FileLockState) {
+        if state.lost.is_empty() {
+            state.lost_record.remove();
+        } else {
+            self.mount_state.save(&mut state.lost_record, || LostLocks(self.inode, state.lost.locks().to_vec()));
+        }
         let FileLockState { session, home, .. } = *state;
         let locks = state.table.locks();
         if state
@@ -262,6 +275,9 @@ impl Locks {
             if home {
                 self.watch_shard(self.meta.shard(inode), None);
             }
+        }
+        for (LostLocks(inode, locks), _) in self.meta.mount_state().inherit()? {
+            self.file(inode).with(|state| locks.into_iter().for_each(|lock| state.lost.take(lock)));
         }
         self.inherit_unlocks()?;
         Ok(inherited)

@@ -32,13 +32,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use pando_rpc::Access;
+use pando_rpc::member_link::{MemberListener, MemberNetwork};
 use pando_segments::SegmentError;
 use pando_tasks::{Supervisor, Worker, WorkerKind};
 use pando_types::cache_group::message::{PieceId, PieceRange};
 use pando_types::cache_group::{MemberId, MemberOffer};
 use pando_types::{SegmentId, SessionId};
 use parking_lot::Mutex;
-use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -87,6 +87,7 @@ pub(crate) struct CacheGroup {
     pub(crate) config: CacheGroupConfig,
     scope: String,
     access: Access,
+    network: Option<Arc<dyn MemberNetwork>>,
     /// Tells this member's entry from the others.
     process: u64,
     /// `None` for a member that only reads.
@@ -119,6 +120,7 @@ impl CacheGroup {
         config: CacheGroupConfig,
         scope: String,
         access: Access,
+        network: Option<Arc<dyn MemberNetwork>>,
         held: HeldPieces,
         source: Arc<dyn SegmentSource>,
         supervisor: Supervisor,
@@ -127,6 +129,7 @@ impl CacheGroup {
             config,
             scope,
             access,
+            network,
             process: random_number(),
             offer: watch::Sender::default(),
             members: watch::Sender::default(),
@@ -153,7 +156,7 @@ impl CacheGroup {
     /// Begins to answer others. It owns pieces once it has read which ones its disk has.
     pub(crate) async fn serve(
         self: &Arc<Self>,
-        listener: TcpListener,
+        listener: MemberListener,
         address: std::net::SocketAddr,
         takes_copies: bool,
     ) {

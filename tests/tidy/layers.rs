@@ -206,7 +206,8 @@ pub const LAYERS: &[Layer] = &[
         folder: "lib/rpc",
         imports: "tasks types",
         floors: &[
-            "member_link pool",
+            "pool",
+            "member_link",
             "server",
             "frame local transport",
             "deadline error fault handler hello socket_owner time_scale tls",

@@ -6,6 +6,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod crates;
+mod cycles;
 mod files;
 mod layers;
 mod rooms;
@@ -40,6 +41,7 @@ fn workspace_is_tidy() {
         all.extend(sources);
     }
     findings.extend(all.iter().flat_map(|file| files::check_file(&file.path, &file.text, file.is_test)));
+    findings.extend(cycles::check("client/src/", "file", &all));
     findings.extend(type_names::check(&all));
     assert!(findings.is_empty(), "{} findings:\n{}", findings.len(), findings.join("\n"));
     assert!(read(".ci/run").contains("dev\" test"), ".ci/run must call `./dev test`, the README's test command");

@@ -23,7 +23,6 @@ use futures::stream::{self, StreamExt};
 use pando_metaclient::sent_commit::needs_ended_session;
 use pando_metrics::Wait;
 use pando_types::command::CommitContent;
-use pando_types::limits::{EXTENTS_PER_COMMIT_MAX, PACKED_FILE_BYTES_MAX};
 use pando_types::{Errno, ErrorKind, FsError, InodeId};
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -31,13 +30,13 @@ use crate::detached::detached;
 use crate::file::Files;
 use crate::file::commit::packer::{AppliedCommit, CommitOutcome, CommitQueue};
 use crate::file::damage::{REPORT_WAIT_MAX, is_gone};
-use crate::file::handle::{FileHandle, HandleId};
-use crate::file::losses::lost_bytes;
+use crate::file::handle::HandleId;
 use crate::file::open_file::OpenFile;
+use crate::file::open_handle::FileHandle;
 use crate::file::open_table::AfterClose;
 use crate::file::receipt::{CommitSender, FileFate};
+use crate::file::state::commit::{CommitScope, CommitStep, PreparedCommit};
 use crate::file::state::sealed::{BlockStatus, SealedBlock};
-use crate::file::state::{CommitScope, FileState, PreparedCommit};
 
 /// The limit of files that one call commits concurrently.
 const COMMITS_PARALLEL_MAX: usize = 64;
@@ -54,18 +53,6 @@ const ATTEMPTS_MAX: u32 = 64;
 const APPEND_TIME_MAX: Duration = Duration::from_secs(2);
 /// How often a commit checks whether the append has ended.
 const APPEND_INTERVAL: Duration = Duration::from_millis(1);
-
-/// The next step of a commit.
-#[expect(clippy::large_enum_variant, reason = "the value is short-lived and never stored")]
-enum Step {
-    Nothing,
-    /// An append is in progress, and a commit would tear it.
-    WaitForAppend,
-    /// The content goes into a shared segment, or into the inode.
-    Small(PreparedCommit, CommitQueue),
-    /// Each of these blocks is first uploaded as a segment of its own.
-    Large(Vec<Arc<SealedBlock>>, CommitScope),
-}
 
 impl Files {
     /// See [`crate::Client::flush`].
@@ -98,7 +85,7 @@ impl Files {
 
     /// Whether the bytes of a failed commit are all still here, and only a server was missing.
     fn is_worth_a_retry(&self, file: &OpenFile, error: &FsError) -> bool {
-        let has_bytes = file.with(|state| !state.is_clean() && !state.lost);
+        let has_bytes = file.with(|state| !state.is_clean() && !state.is_lost());
         has_bytes && error.errno == Errno::EIO && !self.table.is_orphan(file.inode)
     }
 
@@ -108,7 +95,7 @@ impl Files {
     fn close_later(self: &Arc<Self>, file: &Arc<OpenFile>) -> bool {
         let inode = file.inode;
         let is_private = self.async_close && !file.is_failing() && self.metadata.delegated_attr(inode).is_some();
-        if !is_private || !file.with(|state| !state.lost && is_small(state)) || self.may_be_refused(file) {
+        if !is_private || !file.with(|state| !state.is_lost() && state.is_small()) || self.may_be_refused(file) {
             return false;
         }
         let Ok(permit) = self.closed.clone().try_acquire_owned() else { return false };
@@ -132,7 +119,7 @@ impl Files {
             let mut pause = RETRY_PAUSE_MIN;
             while let Some(files) = files.upgrade() {
                 let is_done = files.table.is_orphan(inode) || files.commit_batched(&file).await.is_ok();
-                match files.table.finish_close(inode, file.with(|state| state.lost)) {
+                match files.table.finish_close(inode, file.with(|state| state.is_lost())) {
                     Some(AfterClose::Orphan) => return files.orphans.release(inode),
                     Some(_) => return,
                     None if is_done => {}
@@ -280,17 +267,18 @@ impl Files {
                 if attempt > 0 || file.with(|state| state.inline_lacks_base(inline_max)) {
                     files.fetch_base(&file).await?;
                 }
-                let done = match file.with(|state| next_step(state, inline_max, append_deadline))? {
-                    Step::Nothing => Ok(()),
-                    Step::WaitForAppend => {
+                let done = match file.with(|state| state.next_step(inline_max, Instant::now(), append_deadline))? {
+                    CommitStep::Nothing => Ok(()),
+                    CommitStep::WaitForAppend => {
                         tokio::time::sleep(APPEND_INTERVAL).await;
                         continue;
                     }
-                    Step::Small(prepared, CommitQueue::Packed) if file.is_staged.load(Ordering::Relaxed) => {
+                    CommitStep::Packed(prepared) if file.is_staged.load(Ordering::Relaxed) => {
                         files.submit(&file, prepared, CommitQueue::Staged).await
                     }
-                    Step::Small(prepared, queue) => files.submit(&file, prepared, queue).await,
-                    Step::Large(blocks, scope) => files.commit_large(&file, blocks, scope).await,
+                    CommitStep::Packed(prepared) => files.submit(&file, prepared, CommitQueue::Packed).await,
+                    CommitStep::Plain(prepared) => files.submit(&file, prepared, CommitQueue::Plain).await,
+                    CommitStep::Large(blocks, scope) => files.commit_large(&file, blocks, scope).await,
                 };
                 match done.as_ref().map_err(|error| error.errno) {
                     Err(Errno::EAGAIN) => {}
@@ -414,39 +402,4 @@ impl Files {
         self.server_failed(file, &error);
         error
     }
-}
-
-/// Whether the uncommitted bytes fit into a shared segment, and no upload of them has started.
-fn is_small(state: &FileState) -> bool {
-    let sealed = state.sealed_blocks();
-    let sealed_bytes: u64 = sealed.iter().map(|b| b.length).sum();
-    sealed.iter().all(|b| b.status() == BlockStatus::Idle)
-        && sealed_bytes + state.dirty_bytes() <= PACKED_FILE_BYTES_MAX as u64
-}
-
-fn next_step(state: &mut FileState, inline_max: usize, append_deadline: Instant) -> Result<Step, FsError> {
-    if state.lost {
-        return Err(lost_bytes());
-    }
-    if state.is_clean() {
-        return Ok(Step::Nothing);
-    }
-    let now = Instant::now();
-    if now < append_deadline && state.is_being_appended(now) {
-        return Ok(Step::WaitForAppend);
-    }
-    let is_small = is_small(state);
-    let inline = if is_small && state.has_pending_content() { state.inline(inline_max) } else { None };
-    let is_inline = inline.is_some();
-    state.seal_all();
-    // Memory reclaim may have started to upload some of the blocks.
-    if !is_small || !state.claim_blocks() {
-        let scope = CommitScope { sequence: state.sequence(), pieces_max: EXTENTS_PER_COMMIT_MAX, size: state.size() };
-        return Ok(Step::Large(state.sealed_blocks(), scope));
-    }
-    Ok(match state.prepare_commit(&CommitScope::ALL, inline) {
-        None => Step::Nothing,
-        Some(prepared) if is_inline || prepared.pieces.is_empty() => Step::Small(prepared, CommitQueue::Plain),
-        Some(prepared) => Step::Small(prepared, CommitQueue::Packed),
-    })
 }

@@ -8,7 +8,7 @@ use pando_types::{FsError, InodeId, SessionId};
 
 use crate::file::Files;
 use crate::file::open_file::OpenFile;
-use crate::file::state::fence::LockFence;
+use crate::file::state::phase::LockFence;
 
 impl Files {
     /// Records that a session holds an exclusive lock on the file, or has held one.

@@ -9,25 +9,9 @@ use std::time::Duration;
 use pando_metrics::{CLIENT, Page, STORE};
 
 use crate::file::Files;
+use crate::file::traffic::Traffic;
 
 const STALLED_HELP: &str = "Time in the last 2 s in which a task of the host waited for memory";
-
-/// Bytes transferred since the client started.
-#[derive(Debug, Default)]
-pub(crate) struct Traffic {
-    /// Read by programs.
-    pub(crate) read: AtomicU64,
-    /// Written by programs.
-    pub(crate) written: AtomicU64,
-    /// Downloaded from the store.
-    pub(crate) fetched: AtomicU64,
-    /// Uploaded to the store.
-    pub(crate) stored: AtomicU64,
-}
-
-pub(crate) fn count(counter: &AtomicU64, bytes: usize) {
-    counter.fetch_add(bytes as u64, Ordering::Relaxed);
-}
 
 impl Files {
     /// See [`crate::Client::metrics`].

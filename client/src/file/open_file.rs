@@ -12,10 +12,11 @@ use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
 use crate::cache::admission::Admission;
+use crate::cache::local::{ContentId, LocalCopy, PartialCopy};
 use crate::file::losses::{Losses, lost_bytes};
-use crate::file::read::local_cache::CachedCopy;
 use crate::file::read::prefetch::ReadStreams;
 use crate::file::state::FileState;
+use crate::file::state::phase::Fencing;
 use crate::file::state::uncommitted::{StoredChanges, UncommittedSummary};
 
 /// The shared part of all handles of an inode.
@@ -50,6 +51,12 @@ pub(crate) struct OpenFile {
     record: Mutex<FileRecord>,
 }
 
+/// The copy of an open file in the local cache.
+pub(crate) enum CachedCopy {
+    Partial(Arc<PartialCopy>),
+    Complete(ContentId, Arc<LocalCopy>),
+}
+
 /// What a successor learns of a file with uncommitted changes.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct UncommittedFile {
@@ -62,10 +69,19 @@ impl Saved for UncommittedFile {
     const KIND: StateKind = StateKind::UncommittedFile;
 }
 
+#[derive(Serialize, Deserialize)]
+pub(crate) struct SavedFencing(pub(crate) InodeId, pub(crate) Fencing);
+
+impl Saved for SavedFencing {
+    const KIND: StateKind = StateKind::Fencing;
+}
+
 #[derive(Default)]
 struct FileRecord {
     record: StateRecord,
     summary: Option<UncommittedSummary>,
+    fencing_record: StateRecord,
+    fencing: Option<Fencing>,
     /// The record no longer follows the state: the file is closed, or being handed over.
     is_final: bool,
 }
@@ -100,12 +116,11 @@ impl OpenFile {
         }
     }
 
-    /// Runs `act` on the locked state, and updates the count of uncommitted files.
+    /// Runs one step of the state machine, and records its result for this client and a successor.
     pub(crate) fn with<T>(&self, act: impl FnOnce(&mut FileState) -> T) -> T {
         let mut state = self.lock();
-        let result = act(&mut state);
-        state.events.drain(..).for_each(|event| self.losses.apply(self.inode, event));
-        let uncommitted = !state.is_clean() || state.lost;
+        let result = state.step(act, |event| self.losses.apply(self.inode, event));
+        let uncommitted = !state.is_clean() || state.is_lost();
         if self.counted.swap(uncommitted, Ordering::Relaxed) != uncommitted {
             match uncommitted {
                 true => self.uncommitted.fetch_add(1, Ordering::Relaxed),
@@ -115,11 +130,23 @@ impl OpenFile {
         if self.mount_state.is_enabled() {
             let summary = state.uncommitted();
             let mut record = self.record.lock();
+            self.save_fencing(&mut record, state.fencing_to_save());
             if summary != record.summary && !record.is_final {
                 self.save(&mut record, summary, None);
             }
         }
         result
+    }
+
+    fn save_fencing(&self, record: &mut FileRecord, fencing: Option<Fencing>) {
+        if std::mem::replace(&mut record.fencing, fencing) != fencing {
+            match fencing {
+                Some(fencing) => {
+                    self.mount_state.save(&mut record.fencing_record, || SavedFencing(self.inode, fencing))
+                }
+                None => record.fencing_record.remove(),
+            }
+        }
     }
 
     fn save(&self, record: &mut FileRecord, summary: Option<UncommittedSummary>, stored: Option<StoredChanges>) {
@@ -156,7 +183,7 @@ impl OpenFile {
     pub(crate) fn inherit(&self, record: StateRecord, restore: impl FnOnce(&mut FileState)) {
         self.with(|state| {
             restore(state);
-            *self.record.lock() = FileRecord { record, summary: state.uncommitted(), is_final: false };
+            *self.record.lock() = FileRecord { record, summary: state.uncommitted(), ..FileRecord::default() };
         });
     }
 

@@ -12,34 +12,29 @@ use ahash::RandomState;
 use dashmap::{DashMap, DashSet};
 use pando_metaclient::clock::now;
 use pando_metaclient::mount_state::MountState;
-use pando_segments::Store;
-use pando_tasks::{WorkerGroup, WorkerKind};
+use pando_tasks::WorkerGroup;
 use pando_types::{Attr, Errno, ErrorKind, FileKind, FsError, InodeId, SessionId};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Semaphore, watch};
 
 use crate::cache::local::DiskCache;
 use crate::cache::recent::Recent;
-use crate::file::claims::SegmentClaims;
 use crate::file::commit::inline_mover::InlineMover;
 use crate::file::commit::packer::Packer;
-use crate::file::commit::writeback;
-use crate::file::handle::{FileHandle, HandleId, OpenMode, Opened};
+use crate::file::handle::{HandleId, OpenMode, Opened};
 use crate::file::losses::Losses;
 use crate::file::metadata::Metadata;
 use crate::file::open_file::OpenFile;
+use crate::file::open_handle::FileHandle;
 use crate::file::open_table::{AfterClose, OpenTable, UnlinkGuard};
-use crate::file::orphans::ClosedOrphans;
-use crate::file::projects::{self, ProjectAccounts};
+use crate::file::orphan_queue::ClosedOrphans;
+use crate::file::projects::accounts::ProjectAccounts;
 use crate::file::read::chunks::ChunkCache;
 use crate::file::read::neighbours::Neighbours;
 use crate::file::segments::Segments;
-use crate::file::segments::staging::{StagingArea, StagingDisk};
 use crate::file::state::FileState;
 use crate::file::transfers::TransferWindow;
-use crate::file::{damage, garbage, metrics, orphans, reclaim};
 use crate::memory::budget::Budget;
-use crate::memory::host::SampleLog;
 use crate::memory::pressure::{Level, MemorySignals};
 
 /// The smallest memory budget: a full block each for a writer and a reader, and enough beside them
@@ -50,33 +45,9 @@ pub const BUFFER_BYTES_MIN: u64 = 64 << 20;
 const REPLACED_TIME_MIN: Duration = Duration::from_secs(1);
 /// The budget divided by this is reserved for reads in progress.
 pub(super) const READ_RESERVE: u64 = 8;
-/// The uploads and the prefetch requests that keep a near store busy.
-pub(super) const NEAR_UPLOADS: u32 = 8;
-const NEAR_FETCHES: u32 = 16;
 /// With a far store, streams use small blocks up to this offset. A `close` waits for the last
 /// block, and a large one takes three times as long. That matters less for a larger file.
 const FAR_SMALL_BLOCKS_UNTIL: u64 = 1 << 30;
-/// The limit of closed files that wait for a background commit. Beyond it, a close commits at once.
-const CLOSED_MAX: u32 = 1024;
-/// For this many files, the client remembers which version the kernel has cached.
-const KERNEL_VERSIONS_MAX: usize = 64 << 10;
-
-/// The memory and local disk space that open files may use.
-#[derive(Default)]
-pub(crate) struct Buffers {
-    /// The memory budget while the host is not short of memory.
-    pub(crate) bytes: u64,
-    /// The log for samples of the host's memory.
-    pub(crate) sample_log: Option<SampleLog>,
-    /// The budget does not follow the host's memory.
-    pub(crate) ignores_host: bool,
-    /// The local cache.
-    pub(crate) local: Option<Arc<DiskCache>>,
-    /// The disk that holds segments until they are uploaded.
-    pub(crate) staging: Option<StagingDisk>,
-    /// The shared memory for a successor.
-    pub(crate) state: MountState,
-}
 
 /// The resources that a client uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -99,13 +70,13 @@ pub(crate) struct Files {
     /// The current memory pressure on the host.
     pub(crate) pressure: watch::Sender<Level>,
     /// The latest sample of the host's memory.
-    signals: Mutex<MemorySignals>,
+    pub(super) signals: Mutex<MemorySignals>,
     pub(super) table: Arc<OpenTable>,
     pub(crate) losses: Arc<Losses>,
     pub(super) handles: DashMap<HandleId, Arc<FileHandle>, RandomState>,
     /// The handles of a predecessor that cannot go on.
     pub(super) broken_handles: DashSet<HandleId, RandomState>,
-    last_handle: Arc<AtomicU64>,
+    pub(super) last_handle: Arc<AtomicU64>,
     pub(super) mount_state: MountState,
     pub(super) uploads: Arc<TransferWindow>,
     /// One permit for each block that is copied to a new segment.
@@ -129,80 +100,6 @@ pub(crate) struct Files {
 }
 
 impl Files {
-    /// Needs a tokio runtime for the background tasks. They end when the result is dropped.
-    pub(crate) fn start(
-        metadata: Arc<dyn Metadata>,
-        store: Store,
-        mut buffers: Buffers,
-        async_close: bool,
-    ) -> Arc<Files> {
-        let buffer_bytes = buffers.bytes;
-        let budget = Budget::new(buffer_bytes, buffer_bytes / READ_RESERVE);
-        let staging = buffers.staging.take();
-        let traffic = Arc::<metrics::Traffic>::default();
-        // Blocks are spilled only while they wait for an upload, so some must have to wait.
-        let upload_bytes_max = if staging.is_some() { buffer_bytes / 2 } else { buffer_bytes };
-        let uploads = transfer_window(&store, upload_bytes_max, NEAR_UPLOADS);
-        let fetches = transfer_window(&store, buffer_bytes, NEAR_FETCHES);
-        let area = |disk| StagingArea::start(disk, store.clone(), traffic.clone(), metadata.clone(), &budget);
-        let staging = staging.map(area);
-        let segments =
-            Segments::new(store, staging, traffic, metadata.clone(), SegmentClaims::new(buffers.state.clone()));
-        let packer = Packer::new(metadata.clone(), segments.clone());
-        let chunks = ChunkCache::new(budget.clone(), chunk_share(buffer_bytes));
-        let last_handle = Arc::new(AtomicU64::new(buffers.state.first_number()));
-        let workers = metadata.supervisor().group();
-        let files = Arc::new(Files {
-            inline_mover: InlineMover::start(&workers, packer.clone(), chunks.clone(), budget.clone()),
-            workers,
-            packer,
-            metadata,
-            segments,
-            budget,
-            local: buffers.local.clone(),
-            pressure: watch::Sender::new(Level::Free),
-            signals: Mutex::default(),
-            table: Arc::default(),
-            losses: Arc::new(Losses::new(buffers.state.clone(), last_handle.clone())),
-            handles: DashMap::default(),
-            broken_handles: DashSet::default(),
-            last_handle,
-            mount_state: buffers.state.clone(),
-            uploads,
-            copies: Semaphore::new(NEAR_UPLOADS as usize),
-            async_close,
-            closed: Arc::new(Semaphore::new(CLOSED_MAX as usize)),
-            fetches,
-            neighbours: Mutex::default(),
-            chunks,
-            kernel_versions: Recent::new(KERNEL_VERSIONS_MAX),
-            orphans: ClosedOrphans::default(),
-            projects: ProjectAccounts::default(),
-            uncommitted: Arc::default(),
-            overdue: DashMap::new(),
-        });
-        files.start_workers(buffers);
-        files
-    }
-
-    fn start_workers(self: &Arc<Self>, buffers: Buffers) {
-        let Buffers { bytes, sample_log, ignores_host, .. } = buffers;
-        let files = Arc::downgrade(self);
-        let workers = &self.workers;
-        if !ignores_host {
-            workers.start(WorkerKind::MemoryPressure, |worker| {
-                reclaim::follow_pressure(worker, files.clone(), bytes, sample_log)
-            });
-        }
-        workers.start(WorkerKind::BufferReclaim, |worker| reclaim::run(worker, files.clone()));
-        workers.start(WorkerKind::WriteBack, |worker| writeback::run(worker, files.clone()));
-        workers.start(WorkerKind::UnusedSegments, |worker| garbage::delete_unused(worker, files.clone()));
-        workers.start(WorkerKind::AbandonedSegments, |worker| garbage::report_abandoned(worker, files.clone()));
-        workers.start(WorkerKind::LossReports, |worker| damage::run(worker, files.clone()));
-        workers.start(WorkerKind::TransferReports, |worker| projects::run(worker, files.clone()));
-        workers.start(WorkerKind::OrphanRelease, |worker| orphans::run(worker, files.clone()));
-    }
-
     /// Opens an existing file.
     ///
     /// The request goes through `metadata`, which acts for the calling user.
@@ -351,7 +248,7 @@ impl Files {
     /// later calls, because the error would end a program whose file can still be saved.
     pub(super) fn server_failed(&self, file: &OpenFile, error: &FsError) {
         self.log_failure(file, error);
-        if error.kind == ErrorKind::Unavailable && !file.with(|state| state.lost) {
+        if error.kind == ErrorKind::Unavailable && !file.with(|state| state.is_lost()) {
             file.postpone(error);
         } else {
             file.fail(error);
@@ -528,10 +425,6 @@ impl Drop for OpenGuard<'_> {
 /// a small budget, which writers need, and up to two thirds of a large one.
 pub(super) fn chunk_share(budget_bytes: u64) -> u64 {
     (budget_bytes + budget_bytes.saturating_sub(4 * BUFFER_BYTES_MIN)) / 3
-}
-
-pub(super) fn transfer_window(store: &Store, bytes_max: u64, near_transfers: u32) -> Arc<TransferWindow> {
-    if store.is_far() { TransferWindow::adaptive(bytes_max) } else { TransferWindow::fixed(near_transfers) }
 }
 
 fn check_kind(kind: FileKind) -> Result<(), FsError> {

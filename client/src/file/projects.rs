@@ -7,10 +7,10 @@
 //! Invariants: in a cluster without projects, every call returns after reading one flag. While the
 //! servers do not answer, the last known settings apply.
 
+pub(super) mod accounts;
 mod meter;
 
-use std::collections::HashMap;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -24,47 +24,13 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
+use self::accounts::{DirectoryProject, ProjectAccount};
 pub(super) use self::meter::ANSWER_TIME_MAX;
 use self::meter::{Meter, VALID_TIME, VALID_TIME_UNANSWERED};
-use crate::cache::recent::Recent;
 use crate::file::Files;
 
-/// For this many directories, the client remembers the project.
-const DIRECTORIES_MAX: usize = 8 << 10;
 /// The reads of one limited project may hold the budget divided by this, while they wait.
 const WAITING_READS_SHARE: u64 = 32;
-
-/// The accounts of the projects in use.
-pub(crate) struct ProjectAccounts {
-    directories: Recent<InodeId, DirectoryProject>,
-    /// Raised to make all of `directories` stale.
-    epoch: AtomicU64,
-    accounts: Mutex<HashMap<ProjectId, Arc<ProjectAccount>>>,
-}
-
-#[derive(Clone, Copy)]
-struct DirectoryProject {
-    project: ProjectId,
-    valid_until: Instant,
-    epoch: u64,
-}
-
-/// This client's part in one project.
-pub(crate) struct ProjectAccount {
-    reads: Meter,
-    pub(super) writes: Meter,
-    room: Mutex<Option<KnownRoom>>,
-    /// One permit for each KiB that reads may hold.
-    read_memory: Arc<Semaphore>,
-    read_memory_kb: u32,
-}
-
-#[derive(Clone, Copy)]
-struct KnownRoom {
-    /// The bytes that the quotas leave, less this client's later writes. `None` without a quota.
-    bytes: Option<u64>,
-    valid_until: Instant,
-}
 
 /// The account of a file, as far as it is known without a server.
 pub(super) enum KnownAccount {
@@ -83,39 +49,6 @@ impl PaidWrite {
         if let Some(account) = self.0 {
             account.writes.refund(bytes);
         }
-    }
-}
-
-impl Default for ProjectAccounts {
-    fn default() -> ProjectAccounts {
-        let (directories, epoch) = (Recent::new(DIRECTORIES_MAX), AtomicU64::new(0));
-        ProjectAccounts { directories, epoch, accounts: Mutex::default() }
-    }
-}
-
-impl ProjectAccount {
-    /// Takes room for a write, if recent figures show that it fits.
-    pub(super) fn try_take_room(&self, bytes: u64) -> bool {
-        match self.room.lock().as_mut().filter(|room| Instant::now() < room.valid_until) {
-            Some(KnownRoom { bytes: None, .. }) => true,
-            Some(KnownRoom { bytes: Some(left), .. }) => left.checked_sub(bytes).map(|rest| *left = rest).is_some(),
-            None => false,
-        }
-    }
-
-    /// Records the room that is left.
-    pub(super) fn set_room(&self, bytes: Option<u64>) {
-        *self.room.lock() = Some(KnownRoom { bytes, valid_until: Instant::now() + VALID_TIME });
-    }
-
-    /// Lets writes pass for a while, because no server has answered. Commits are still checked.
-    pub(super) fn assume_room(&self) {
-        let valid_until = Instant::now() + VALID_TIME_UNANSWERED;
-        *self.room.lock() = Some(KnownRoom { bytes: Some(u64::MAX), valid_until });
-    }
-
-    pub(super) fn may_have_quota(&self) -> bool {
-        self.room.lock().is_none_or(|room| room.bytes.is_some())
     }
 }
 

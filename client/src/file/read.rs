@@ -31,11 +31,11 @@ use pando_types::{Errno, Extent, FsError, SegmentId};
 use crate::cache::pages::ChecksummedFile;
 use crate::file::Files;
 use crate::file::handle::{HandleId, SeekTo};
-use crate::file::metrics::count;
 use crate::file::open_file::OpenFile;
 use crate::file::read::ahead::ends_extent;
 use crate::file::read::chunks::ChunkKind;
 use crate::file::state::{ByteSource, FileState, MissingPage};
+use crate::file::traffic::count;
 use crate::group::read::{FetchedBlocks, SegmentRead};
 use crate::memory::budget::Purpose;
 

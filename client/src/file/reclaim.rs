@@ -12,7 +12,8 @@ use std::time::Duration;
 
 use pando_tasks::Worker;
 
-use crate::file::open_files::{BUFFER_BYTES_MIN, Files, NEAR_UPLOADS, READ_RESERVE, chunk_share};
+use crate::file::open_files::{BUFFER_BYTES_MIN, Files, READ_RESERVE, chunk_share};
+use crate::file::transfers::NEAR_UPLOADS;
 use crate::memory::host::{self, SampleLog};
 use crate::memory::pressure::Level;
 

@@ -16,14 +16,15 @@ use bytes::Bytes;
 use pando_segments::{SegmentError, Store};
 use pando_types::limits::CHECKSUM_BLOCK_BYTES;
 use pando_types::{InodeId, SegmentId, SessionId};
+use tokio_util::sync::DropGuard;
 
 use crate::cache::recent::Recent;
 use crate::file::claims::{SegmentClaim, SegmentClaims};
 use crate::file::metadata::Metadata;
-use crate::file::metrics::{Traffic, count};
 use crate::file::segments::foreign::ForeignSegments;
 use crate::file::segments::objects::{read_blocks, rebuild_object};
 use crate::file::segments::staging::StagingArea;
+use crate::file::traffic::{Traffic, count};
 use crate::group::CacheGroup;
 use crate::group::read::{FetchedBlocks, SegmentRead};
 
@@ -44,10 +45,15 @@ pub(crate) struct Segments {
     pub(crate) staging: Option<Arc<StagingArea>>,
     pub(crate) traffic: Arc<Traffic>,
     pub(crate) claims: Arc<SegmentClaims>,
-    group: Arc<OnceLock<grouped::Membership>>,
+    group: Arc<OnceLock<Membership>>,
     foreign: Arc<ForeignSegments>,
     stored: Arc<Recent<SegmentId, ()>>,
     lost: Arc<Recent<SessionId, Instant>>,
+}
+
+struct Membership {
+    group: Arc<CacheGroup>,
+    _stop: DropGuard,
 }
 
 impl Segments {

@@ -13,14 +13,16 @@
 //! until it is truncated to zero.
 
 mod appended;
-mod commit;
+pub(super) mod commit;
 mod content;
 pub(super) mod dirty;
-pub(super) mod fence;
+mod fence;
 mod lost;
 pub(super) mod pending;
+pub(super) mod phase;
 pub(super) mod quota;
 pub(super) mod sealed;
+mod step;
 pub(super) mod uncommitted;
 
 use std::sync::Arc;
@@ -31,15 +33,11 @@ use pando_types::limits::{BLOCK_BYTES_SMALL, SMALL_BLOCKS_UNTIL};
 use pando_types::request::Content;
 use pando_types::{Attr, Extent, InodeId, Timestamp};
 
-use crate::file::handle::HandleId;
 use crate::file::losses::LossEvent;
-use crate::file::receipt::CommitReceipt;
-use crate::file::state::appended::UnfinishedAppend;
-pub(crate) use crate::file::state::commit::{CommitScope, PreparedCommit};
 use crate::file::state::content::{CommittedRange, ContentMap};
 use crate::file::state::dirty::{DirtyMap, PAGE_BYTES, block_of};
-use crate::file::state::fence::LockFence;
 use crate::file::state::pending::PendingChange;
+use crate::file::state::phase::{ActiveCommit, Fencing, Setback, UnfinishedAppend};
 use crate::file::state::sealed::{BlockPiece, SealedBlock, SealedMap};
 use crate::memory::budget::{Budget, MemoryGrant};
 
@@ -70,22 +68,6 @@ pub(crate) enum ByteSource {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct MissingPage(pub(crate) u64);
 
-/// A prepared commit whose result has not been applied yet.
-struct ActiveCommit {
-    pending: PendingChange,
-    /// The sequence number of the last block in the commit.
-    sequence: u64,
-    phase: CommitPhase,
-}
-
-enum CommitPhase {
-    /// It waits for its batch or for an upload.
-    Prepared,
-    Sent(CommitReceipt),
-    /// Its call has ended without a reply. Only its shard can end it (`commit/unanswered.rs`).
-    Unanswered(CommitReceipt),
-}
-
 /// The content and attributes of an open file as this client sees them.
 pub(crate) struct FileState {
     inode: InodeId,
@@ -99,22 +81,15 @@ pub(crate) struct FileState {
     deferred: Option<Attr>,
     /// The last append, if more parts of the same write may follow.
     unfinished: Option<UnfinishedAppend>,
-    /// Set after a quota has refused changes, until the writer starts anew.
-    refusal: Option<quota::Refusal>,
+    setback: Option<Setback>,
     /// See [`FileState::abandon`].
     is_abandoned: bool,
-    fence: Option<LockFence>,
-    /// The handles up to this one were open under a lock that is lost, and must not write.
-    last_fenced_handle: Option<HandleId>,
-    /// A program still relies on that lock, and may open the file again. So no handle may write.
-    has_lost_lock: bool,
+    fencing: Fencing,
     sequence: u64,
     /// When the oldest and newest uncommitted changes were made.
     pub(crate) changed: Option<(Instant, Instant)>,
-    /// Pending bytes were lost: nothing more is committed until the file is emptied.
-    pub(crate) lost: bool,
-    /// What the last step has lost or replaced. Its caller takes these.
-    pub(crate) events: Vec<LossEvent>,
+    /// What the running step has lost or replaced.
+    events: Vec<LossEvent>,
     /// The directory that has the file's name, if the file is written and that is known.
     pub(crate) directory: Option<InodeId>,
     /// A `close` has returned without waiting for the changes that are uncommitted now.
@@ -140,14 +115,11 @@ impl FileState {
             active: None,
             deferred: None,
             unfinished: None,
-            refusal: None,
+            setback: None,
             is_abandoned: false,
-            fence: None,
-            last_fenced_handle: None,
-            has_lost_lock: false,
+            fencing: Fencing::default(),
             sequence: 0,
             changed: None,
-            lost: false,
             events: Vec::new(),
             directory: None,
             is_closed_early: false,
@@ -289,8 +261,7 @@ impl FileState {
 
     /// Sets the size. A size of zero makes a file usable again after it has lost bytes.
     pub(crate) fn truncate(&mut self, size: u64, now: Timestamp, kill_privileges: bool) {
-        self.lost &= size != 0;
-        self.refusal = None;
+        self.setback.take_if(|setback| size == 0 || matches!(setback, Setback::Refused(_)));
         self.events.push(LossEvent::Replaced(size..u64::MAX));
         if size == self.size() && self.touches_appended(size) {
             return self.pending.write(0, now, kill_privileges);

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Instant;
 
 use futures::future::try_join_all;
 use futures::stream::{self, StreamExt, TryStreamExt};
@@ -17,10 +18,12 @@ use tokio::sync::OwnedMutexGuard;
 use crate::file::Files;
 use crate::file::claims::SegmentClaim;
 use crate::file::damage::REPORT_WAIT_MAX;
-use crate::file::handle::{FileHandle, HandleId, OpenMode};
+use crate::file::handle::{HandleId, OpenMode};
 use crate::file::losses::{Loss, LossEvent};
-use crate::file::open_file::{OpenFile, UncommittedFile};
+use crate::file::open_file::{OpenFile, SavedFencing, UncommittedFile};
+use crate::file::open_handle::FileHandle;
 use crate::file::receipt::{CommitReceipt, FileFate};
+use crate::file::state::phase::Fencing;
 use crate::file::state::sealed::BlockStatus;
 use crate::file::state::uncommitted::{SavedReceipt, UncommittedKind, UncommittedSummary};
 
@@ -49,6 +52,7 @@ struct InheritedFile {
     /// The commit that has some or all of them.
     receipt: Option<CommitReceipt>,
     last_refused_handle: Option<HandleId>,
+    fencing: Option<Fencing>,
 }
 
 /// What the predecessor has left of all files.
@@ -115,6 +119,7 @@ impl Files {
                     let (file, _) = self.table.file(inode, || self.new_file(stored.attr.clone(), false));
                     file.inherit(record, |state| {
                         state.inherit(stored, &mut claims);
+                        state.touch(Instant::now());
                         state.directory = summary.directory;
                         // An unreported loss may concern these changes.
                         if let Some((_, error)) = self.losses.unreported(inode).zip(self.losses.error_of(inode)) {
@@ -124,6 +129,9 @@ impl Files {
                 }
                 _ => inherited.missing = Some(summary),
             }
+        }
+        for (SavedFencing(inode, fencing), _) in self.mount_state.inherit()? {
+            files.entry(inode).and_modify(|file| file.fencing = Some(fencing));
         }
         self.inherit_orphans()?;
         Ok(InheritedFiles { files, claims })
@@ -169,6 +177,9 @@ impl Files {
         let (file, _) = self.table.file(inode, || self.new_file(page.attr.clone(), false));
         file.insert_first_page(&page);
         file.with(|state| state.directory = state.directory.or(directory));
+        if let Some(fencing) = inherited.fencing {
+            file.with(|state| state.inherit_fencing(fencing));
+        }
         for handle in &inherited.handles {
             if inherited.can_continue(handle) {
                 file.is_staged.fetch_or(handle.mode.staged, Ordering::Relaxed);

@@ -12,12 +12,17 @@ mod policy;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use pando_segments::Store;
 use pando_types::limits::SEGMENT_BYTES_MAX;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use self::policy::WindowPolicy;
+
+/// The uploads and the prefetch requests that keep a near store busy.
+pub(super) const NEAR_UPLOADS: u32 = 8;
+pub(super) const NEAR_FETCHES: u32 = 16;
 
 /// The window counts in this unit, so that small transfers are limited in number too.
 const UNIT_BYTES: u64 = 1 << 20;
@@ -56,6 +61,10 @@ pub(crate) struct TransferPermit {
 struct Waiting<'a>(&'a AtomicUsize);
 
 impl TransferWindow {
+    pub(super) fn for_store(store: &Store, bytes_max: u64, near_transfers: u32) -> Arc<TransferWindow> {
+        if store.is_far() { TransferWindow::adaptive(bytes_max) } else { TransferWindow::fixed(near_transfers) }
+    }
+
     /// A window that follows the rate, up to `bytes_max`.
     pub(crate) fn adaptive(bytes_max: u64) -> Arc<TransferWindow> {
         let units_max = u32::try_from(bytes_max / UNIT_BYTES).unwrap_or(u32::MAX).max(UNITS_MIN);

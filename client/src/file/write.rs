@@ -22,10 +22,11 @@ use pando_types::limits::FILE_BYTES_MAX;
 use pando_types::{Errno, FsError};
 
 use crate::file::Files;
-use crate::file::handle::{FileHandle, HandleId};
-use crate::file::metrics::count;
+use crate::file::handle::HandleId;
+use crate::file::open_handle::FileHandle;
 use crate::file::state::quota::exceeded;
 use crate::file::state::sealed::SealedBlock;
+use crate::file::traffic::count;
 use crate::memory::budget::{MemoryGrant, Purpose};
 
 /// How long a write waits for memory. A slow store uploads a full budget in a fraction of this
@@ -163,7 +164,7 @@ impl Files {
         let WritePart { data, kill_privileges, .. } = part;
         let (length, append) = (data.len() as u64, handle.mode.append);
         handle.file.with(|state| {
-            if state.lost {
+            if state.is_lost() {
                 return Err(handle.file.last_failure());
             }
             state.check_not_fenced(handle.id)?;

@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
+use pando_rpc::member_link::MemberListener;
 use pando_rpc::{Access, Tls};
 use pando_types::cache_group::CacheGroupName;
 use pando_types::hash::fnv1a;
@@ -95,7 +96,7 @@ impl CacheGroupConfig {
     }
 
     /// Returns the socket, and the address at which the others reach it. The error is a sentence.
-    pub(crate) async fn bind(&self, servers: &str, access: &Access) -> Result<(TcpListener, SocketAddr), String> {
+    pub(crate) async fn bind(&self, servers: &str, access: &Access) -> Result<(MemberListener, SocketAddr), String> {
         let own_ip = match self.listen {
             Some(address) if !address.ip().is_unspecified() => address.ip(),
             _ => route_to(servers).await.ok_or("its address on this machine is unknown; give --cache-listen")?,
@@ -113,7 +114,7 @@ impl CacheGroupConfig {
         let failed = |error| format!("it cannot listen on {address} ({error}); give another --cache-listen");
         let listener = TcpListener::bind(address).await.map_err(failed)?;
         let port = listener.local_addr().map_err(failed)?.port();
-        Ok((listener, SocketAddr::new(own_ip, port)))
+        Ok((MemberListener::Socket(listener), SocketAddr::new(own_ip, port)))
     }
 }
 

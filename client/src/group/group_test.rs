@@ -10,6 +10,7 @@ use futures::future::{join_all, ready};
 use pando_types::cache_group::message::{BLOCK_BYTES, MemberRequest, PIECE_BYTES, PieceHeader};
 use pando_types::cache_group::{ListedMember, MemberChanges, MemberKey, MemberListVersion};
 use pando_types::{Format, codec};
+use tokio::net::TcpListener;
 
 use super::held::disk::PieceDisk;
 use super::members::KnownMembers;
@@ -118,7 +119,7 @@ impl TestGroup {
             CacheGroupConfig { machine: Some(number.to_string()), ..CacheGroupConfig::new("g".parse().unwrap()) };
         let (listener, address) = config.bind("127.0.0.1:1", &Access::Loopback).await.unwrap();
         let member =
-            CacheGroup::new(config, scope.into(), Access::Loopback, held, self.store.clone(), Default::default());
+            CacheGroup::new(config, scope.into(), Access::Loopback, None, held, self.store.clone(), Default::default());
         member.serve(listener, address, true).await;
         member.change_offer(|offer| {
             offer.id = MemberId(number);

@@ -117,6 +117,7 @@ impl CacheGroup {
                     group.note_answer(&mut known, answer)
                 };
                 let pause = tokio::select! {
+                    biased;
                     pause = worker.round(poll) => pause,
                     _ = offers.changed() => None,
                 };

@@ -118,7 +118,10 @@ impl CacheGroup {
 
     async fn connect(&self, peer: &GroupPeer) -> io::Result<MemberWire> {
         let patience = Patience::WhileHeard(peer.heard.clone());
-        let link = patience.wait(MemberLink::connect(peer.address, &self.access)).await?;
+        let link = match &self.network {
+            Some(network) => network.connect(peer.address)?,
+            None => patience.wait(MemberLink::connect(peer.address, &self.access)).await?,
+        };
         if !self.members().admits(link.certificate) {
             return Err(refusal("its certificate is not that of a member"));
         }

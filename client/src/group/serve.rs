@@ -10,13 +10,12 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::Bytes;
-use pando_rpc::member_link::{MemberLink, refusal};
+use pando_rpc::member_link::{IncomingLink, MemberLink, MemberListener, refusal};
 use pando_segments::format::{self, OWNER_BYTES, TAIL_BYTES_MAX};
 use pando_types::SegmentId;
 use pando_types::cache_group::MemberId;
 use pando_types::cache_group::message::{AskedAs, BlockRequest, MemberAnswer, MemberRequest, PieceRange, RetryCause};
 use pando_types::limits::{OWNERS_PER_SEGMENT_MAX, SEGMENT_BYTES_MAX};
-use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
@@ -37,10 +36,10 @@ const OBJECT_BYTES_MAX: u64 = (SEGMENT_BYTES_MAX + OWNERS_PER_SEGMENT_MAX * OWNE
 const _: () = assert!(OBJECT_BYTES_MAX <= BUFFER_BYTES_MIN - BUFFER_BYTES_MIN / BUFFER_SHARE, "a copy fits");
 
 impl CacheGroup {
-    pub(super) async fn accept_all(self: Arc<Self>, listener: TcpListener) {
+    pub(super) async fn accept_all(self: Arc<Self>, mut listener: MemberListener) {
         let places = Arc::new(Semaphore::new(connections_max()));
         while let Ok(place) = places.clone().acquire_owned().await {
-            let Ok((stream, from)) = listener.accept().await else {
+            let Ok((stream, from)) = listener.next().await else {
                 sleep(ACCEPT_PAUSE).await;
                 continue;
             };
@@ -59,7 +58,7 @@ impl CacheGroup {
         }
     }
 
-    async fn serve_connection(self: &Arc<Self>, stream: TcpStream) -> io::Result<()> {
+    async fn serve_connection(self: &Arc<Self>, stream: IncomingLink) -> io::Result<()> {
         let mut wire = timeout(HELLO_TIME_MAX, Box::pin(self.greet(stream))).await??;
         loop {
             let request = wire.receive_after(2 * IDLE_MAX).await?;
@@ -71,7 +70,7 @@ impl CacheGroup {
         }
     }
 
-    async fn greet(&self, stream: TcpStream) -> io::Result<MemberWire> {
+    async fn greet(&self, stream: IncomingLink) -> io::Result<MemberWire> {
         let link = MemberLink::accept(stream, &self.access).await?;
         let certificate = link.certificate;
         let mut wire = MemberWire { link, patience: Patience::WhileMemoryIsFree(self.budget.clone()) };

@@ -70,7 +70,8 @@ pub enum StateKind {
     DelayedUnlock = 24,
     ReportedLoss = 25,
     SegmentClaim = 26,
-    LostLock = 27,
+    LostLocks = 27,
+    Fencing = 28,
 }
 
 /// The content of the records of one kind.

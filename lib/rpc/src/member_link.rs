@@ -7,7 +7,9 @@ use std::io;
 use std::net::SocketAddr;
 
 use pando_types::withdrawn::CertificateId;
-use tokio::net::TcpStream;
+use tokio::io::{AsyncRead, AsyncWrite, duplex};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::mpsc::Receiver;
 use tokio_rustls::TlsStream;
 use tokio_util::either::Either;
 
@@ -16,8 +18,40 @@ use crate::socket_owner::{is_trusted, peer_uid};
 use crate::tls::Role;
 use crate::tls::holder::CertificateHolder;
 
+pub trait MemberStream: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
+
+impl<S: AsyncRead + AsyncWrite + Send + Sync + Unpin> MemberStream for S {}
+
+/// The connections in memory by which a simulation replaces a member's sockets.
+pub trait MemberNetwork: Send + Sync {
+    /// Also returns the address at which the others reach this member.
+    fn listen(&self) -> (MemberListener, SocketAddr);
+    fn connect(&self, address: SocketAddr) -> io::Result<MemberLink>;
+}
+
+pub enum MemberListener {
+    Socket(TcpListener),
+    Simulated(Receiver<(MemberLink, SocketAddr)>),
+}
+
+/// A connection that [`MemberLink::accept`] has yet to check.
+pub struct IncomingLink(MemberLink);
+
+impl MemberListener {
+    pub async fn next(&mut self) -> io::Result<(IncomingLink, SocketAddr)> {
+        let (link, from) = match self {
+            MemberListener::Socket(listener) => {
+                let (stream, from) = listener.accept().await?;
+                (MemberLink { stream: Either::Left(stream), certificate: None }, from)
+            }
+            MemberListener::Simulated(links) => links.recv().await.ok_or(io::ErrorKind::NotConnected)?,
+        };
+        Ok((IncomingLink(link), from))
+    }
+}
+
 pub struct MemberLink {
-    pub stream: Either<TcpStream, Box<TlsStream<TcpStream>>>,
+    pub stream: Either<TcpStream, Box<dyn MemberStream>>,
     /// That of the other end, as in [`pando_types::caller::Peer::certificate`].
     pub certificate: Option<CertificateId>,
 }
@@ -36,7 +70,8 @@ impl MemberLink {
         }
     }
 
-    pub async fn accept(stream: TcpStream, access: &Access) -> io::Result<MemberLink> {
+    pub async fn accept(IncomingLink(link): IncomingLink, access: &Access) -> io::Result<MemberLink> {
+        let Either::Left(stream) = link.stream else { return Ok(link) };
         stream.set_nodelay(true)?;
         if let Access::Tls(tls) = access {
             return MemberLink::secured(tls.accept(stream).await?.0.into());
@@ -44,6 +79,12 @@ impl MemberLink {
         let link = MemberLink { stream: Either::Left(stream), certificate: None };
         link.check_user(access)?;
         Ok(link)
+    }
+
+    /// The two ends of a simulated connection.
+    pub fn pair(buffer_bytes: usize) -> [MemberLink; 2] {
+        <[_; 2]>::from(duplex(buffer_bytes))
+            .map(|end| MemberLink { stream: Either::Right(Box::new(end)), certificate: None })
     }
 
     fn secured(stream: TlsStream<TcpStream>) -> io::Result<MemberLink> {

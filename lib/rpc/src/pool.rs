@@ -36,6 +36,7 @@ use crate::frame;
 use crate::frame::READ_BYTES;
 use crate::hello::{self, Introduction};
 use crate::local::Local;
+use crate::member_link::MemberNetwork;
 use crate::tls::{Tls, explain_tls_error};
 use crate::transport::Transport;
 
@@ -62,6 +63,7 @@ pub struct Pool {
     faults: Option<Arc<Faults>>,
     local: Option<Local>,
     transport: Option<Arc<dyn Transport>>,
+    member_network: Option<Arc<dyn MemberNetwork>>,
     tls: Option<Tls>,
     server_users: Arc<ServerUsers>,
     /// The host and the tenant that each connection states.
@@ -102,6 +104,16 @@ impl Pool {
     /// A pool that opens no connections, and sends every call through `transport`.
     pub fn with_transport(transport: Arc<dyn Transport>) -> Pool {
         Pool { transport: Some(transport), ..Pool::default() }
+    }
+
+    #[doc(hidden)]
+    pub fn with_member_network(self, network: Arc<dyn MemberNetwork>) -> Pool {
+        Pool { member_network: Some(network), ..self }
+    }
+
+    #[doc(hidden)]
+    pub fn member_network(&self) -> Option<Arc<dyn MemberNetwork>> {
+        self.member_network.clone()
     }
 
     /// The same pool, with TLS on every connection if there are certificates.

@@ -30,8 +30,8 @@ pub async fn run_all(job: &Job) {
     }
     for is_replaced in [false, true] {
         lock_is_lost(job, is_replaced).await;
+        lock_of_a_parent_process_is_lost(job, is_replaced).await;
     }
-    lock_of_a_parent_process_is_lost(job).await;
     read_lock_is_lost(job).await;
     close_without_the_store(job).await;
     window_passes_an_unanswered_commit(job).await;
@@ -107,14 +107,18 @@ async fn expire_session(machine: &Machine) {
 }
 
 /// As in `flock FILE program`, where the program opens the file itself.
-async fn lock_of_a_parent_process_is_lost(job: &Job) {
+async fn lock_of_a_parent_process_is_lost(job: &Job, is_replaced: bool) {
     let inode = job.shared_file().await;
     let machine = &job.machines[0];
     let parent = SimFile::open(machine, inode, WRITE).await.unwrap();
     assert!(parent.try_lock().await.unwrap());
-    let early = SimFile::open(machine, inode, WRITE).await.unwrap();
+    let early = SimFile::open(machine, inode, APPEND).await.unwrap();
     expire_session(machine).await;
     sleep(WRITE_BACK).await;
+    if is_replaced {
+        machine.replace().await;
+        machine.crash(Duration::ZERO).await;
+    }
     let late = SimFile::open(machine, inode, WRITE).await.unwrap();
     early.write(0, b"x").await.unwrap_err();
     late.write(0, b"x").await.unwrap_err();

@@ -24,7 +24,7 @@ use tokio::sync::Notify;
 
 use crate::file::commit::packer::{CommitOutcome, CommitQueue, Packer};
 use crate::file::read::chunks::ChunkCache;
-use crate::file::state::PreparedCommit;
+use crate::file::state::commit::PreparedCommit;
 use crate::file::state::dirty::ByteRun;
 use crate::file::state::sealed::{BlockPiece, SealedBlock};
 use crate::memory::budget::{Budget, MemoryGrant, Purpose};

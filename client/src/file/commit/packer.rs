@@ -32,7 +32,7 @@ use crate::file::claims::SegmentClaim;
 use crate::file::metadata::{Metadata, OutgoingCommit};
 use crate::file::receipt::{CommitSender, CommitSenders};
 use crate::file::segments::Segments;
-use crate::file::state::PreparedCommit;
+use crate::file::state::commit::PreparedCommit;
 use crate::file::state::sealed::{SealedBlock, SegmentLocation};
 
 /// The limit of running batches for each queue. One is uploaded while the other is committed.

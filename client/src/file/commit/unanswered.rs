@@ -39,7 +39,7 @@ impl Files {
         let is_lost = file.with(|state| {
             state.end_commit(fate, self.metadata.session());
             page.iter().for_each(|page| state.insert_page(0, page));
-            state.lost
+            state.is_lost()
         });
         if is_lost {
             self.failed(file, &error);

@@ -29,7 +29,7 @@ impl Files {
     /// is running.
     pub(crate) fn due_for_writeback(&self, now: Instant) -> Vec<Arc<OpenFile>> {
         let is_due = |state: &mut FileState| match state.changed {
-            _ if state.lost => false,
+            _ if state.is_lost() => false,
             _ if state.needs_commit() => true,
             Some((first, _)) if state.is_replacing() => now.duration_since(first) > REPLACING_TIME_MAX,
             Some((first, last)) => {

@@ -19,15 +19,9 @@ use crate::cache::local::{COPY_BYTES_MIN, ContentId, DiskCache, LocalCopy, Parti
 use crate::cache::pages::ChecksummedFile;
 use crate::file::Files;
 use crate::file::handle::HandleId;
-use crate::file::open_file::OpenFile;
+use crate::file::open_file::{CachedCopy, OpenFile};
 use crate::memory::budget::Purpose;
 use crate::memory::pressure::Level;
-
-/// The copy of an open file in the local cache.
-pub(crate) enum CachedCopy {
-    Partial(Arc<PartialCopy>),
-    Complete(ContentId, Arc<LocalCopy>),
-}
 
 impl Files {
     /// See [`crate::Client::has_local_cache`].
@@ -82,7 +76,7 @@ impl Files {
         let inode = Some(self.metadata.live_inode(file.inode)).filter(|inode| !is_snapshot_inode(*inode))?;
         // One lock covers both reads. A commit between them would give new bytes the old version.
         file.with(|state| {
-            let is_committed = state.is_clean() && !state.lost;
+            let is_committed = state.is_clean() && !state.is_lost();
             is_committed.then(|| ContentId::of_file(inode, state.version(), state.size()))
         })
     }

@@ -17,9 +17,8 @@ use pando_types::pando_attributes::{GroupWarmResult, GroupWarmStep};
 use pando_types::{Errno, FsError, InodeId, SegmentId};
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
-use tokio_util::sync::DropGuard;
 
-use super::{Segments, read_blocks};
+use super::{Membership, Segments, read_blocks};
 use crate::file::Files;
 use crate::group::config::CacheGroupConfig;
 use crate::group::held::HeldPieces;
@@ -30,11 +29,6 @@ use crate::group::{CacheGroup, SegmentSource, SourceBytes};
 /// One call warms so much of a file, so that its caller can show progress and be interrupted.
 const WARM_STEP_BYTES: u64 = 512 << 20;
 const WARMED_PARALLEL_MAX: usize = 64;
-
-pub(super) struct Membership {
-    pub group: Arc<CacheGroup>,
-    _stop: DropGuard,
-}
 
 impl Files {
     /// See [`crate::Client::join_cache_group`]. The error is a sentence about the group.
@@ -50,19 +44,23 @@ impl Files {
         let tenant = meta.pool().tenant().map(|tenant| tenant.to_string()).unwrap_or_default();
         let scope = format!("{}/{}/{tenant}/{}", info.cluster, info.incarnation.0, config.name);
         let access = config.access(meta.pool().tls());
+        let network = meta.pool().member_network();
         let mut listener = None;
         let mut disk = None;
         if config.is_take_only {
             config.check_reach(&meta.addresses(), &access).await?;
             self.drop_pieces();
         } else {
-            listener = Some(config.bind(&meta.addresses(), &access).await?);
+            listener = Some(match &network {
+                Some(network) => network.listen(),
+                None => config.bind(&meta.addresses(), &access).await?,
+            });
             disk = self.open_piece_disk(tenant).await;
         }
         let memory_bytes = config.held_memory_bytes(disk.is_some());
         let source = Arc::new(Segments { group: Arc::default(), ..self.segments.clone() });
         let held = HeldPieces::new(disk, memory_bytes);
-        let group = CacheGroup::new(config, scope, access, held, source, meta.supervisor().clone());
+        let group = CacheGroup::new(config, scope, access, network, held, source, meta.supervisor().clone());
         let membership = Membership { group: group.clone(), _stop: group.stop.clone().drop_guard() };
         group.share_buffers(*self.pressure.borrow(), self.budget.limit());
         if let Some((listener, address)) = listener {

@@ -16,11 +16,12 @@
 mod copies;
 mod count;
 mod folder;
+mod index;
 mod registration;
 mod saved;
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -35,14 +36,12 @@ use pando_types::{FsError, InodeId, SegmentId, SessionId, ShardId};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 
-use self::copies::{CopyState, SecondCopy};
+pub use self::folder::Staging;
 pub(crate) use self::folder::StagingDisk;
-use self::registration::keep_registered;
-use self::saved::SegmentFiles;
+use self::index::{CopyState, DiskIndex, DiskSegment, SecondCopy};
 use crate::file::metadata::Metadata;
-use crate::file::metrics::{Traffic, count};
-use crate::file::open_files::{NEAR_UPLOADS, transfer_window};
-use crate::file::transfers::TransferWindow;
+use crate::file::traffic::{Traffic, count};
+use crate::file::transfers::{NEAR_UPLOADS, TransferWindow};
 use crate::memory::budget::{Budget, MemoryGrant, Purpose};
 
 /// The budget divided by this is reserved for segments that are copied from the disk to the store.
@@ -56,15 +55,6 @@ const QUIET_TIME: Duration = Duration::from_secs(2);
 const FLUSH_STALL_MAX: Duration = Duration::from_secs(20);
 /// How often an ending mount checks the progress of uploads.
 const FLUSH_INTERVAL: Duration = Duration::from_millis(20);
-
-/// The location and size of the staging disk.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Staging {
-    /// A folder on a local disk that no other mount uses.
-    pub folder: PathBuf,
-    /// The limit for the size of all segments in the folder.
-    pub bytes_max: u64,
-}
 
 /// A staging disk in use, with its background uploads.
 pub(crate) struct StagingArea {
@@ -92,42 +82,6 @@ struct CopyMemory<'a> {
     _free: Option<MemoryGrant>,
 }
 
-#[derive(Default)]
-struct DiskIndex {
-    segments: BTreeMap<SegmentId, DiskSegment>,
-    /// An upload goes on if its segment is deleted from the disk.
-    uploading: HashSet<SegmentId>,
-    /// The files that have bytes in each segment that this mount has staged.
-    files: BTreeMap<SegmentId, SegmentFiles>,
-    /// The same for the segments that could not be read back, until their files have been told.
-    lost: BTreeMap<SegmentId, Vec<InodeId>>,
-    /// The sessions of which the store may never get all segments.
-    sessions_with_losses: HashSet<SessionId>,
-    /// The sessions of earlier processes, if segments have left the folder since.
-    sessions_in_doubt: HashSet<SessionId>,
-    /// The segments that are gone. They are counted until the servers know of their sessions.
-    missing: u64,
-    /// All segments that this process has found missing or damaged.
-    missing_total: u64,
-    /// The staged segments that are complete.
-    completed: u64,
-    /// The registrations of earlier processes have been fetched.
-    is_synced: bool,
-    bytes: u64,
-    /// The part of `bytes` that other members have written.
-    copied_bytes: u64,
-}
-
-#[derive(Clone, Copy)]
-struct DiskSegment {
-    bytes: u64,
-    since: Instant,
-    is_staged: bool,
-    /// The segment is completely written to the disk.
-    is_complete: bool,
-    copy: SecondCopy,
-}
-
 impl StagingArea {
     /// Needs a tokio runtime for the background tasks. They end when the result is dropped.
     pub(crate) fn start(
@@ -147,7 +101,7 @@ impl StagingArea {
             index.insert(id, DiskSegment { bytes, since, is_staged: true, is_complete: true, copy: SecondCopy::None });
         }
         let area = Arc::new(StagingArea {
-            window: transfer_window(&store, budget.limit() / 2, NEAR_UPLOADS),
+            window: TransferWindow::for_store(&store, budget.limit() / 2, NEAR_UPLOADS),
             budget: budget.clone(),
             second_copies: CopyState::new(&disk),
             workers: metadata.supervisor().group(),
@@ -162,7 +116,7 @@ impl StagingArea {
             memory: budget.try_take(Purpose::Buffer, copies * segment),
         });
         area.workers.start(WorkerKind::StagedUploads, |worker| store_staged(worker, Arc::downgrade(&area)));
-        area.workers.start(WorkerKind::StagingRegistration, |worker| keep_registered(worker, Arc::downgrade(&area)));
+        area.start_registration();
         area
     }
 
@@ -400,41 +354,6 @@ impl StagingArea {
 
     fn lock(&self) -> MutexGuard<'_, DiskIndex> {
         self.index.lock()
-    }
-}
-
-impl DiskIndex {
-    fn insert(&mut self, id: SegmentId, segment: DiskSegment) {
-        self.bytes += segment.bytes;
-        self.copied_bytes += segment.copied_bytes();
-        self.completed += u64::from(segment.is_complete);
-        self.segments.insert(id, segment);
-    }
-
-    /// `save` gets the segment's size. A copy for another member has no files.
-    fn complete(&mut self, id: SegmentId, save: impl FnOnce(u64) -> Option<SegmentFiles>) {
-        if let Some(segment) = self.segments.get_mut(&id) {
-            self.completed += u64::from(!segment.is_complete);
-            segment.is_complete = true;
-            self.files.extend(save(segment.bytes).map(|files| (id, files)));
-        }
-    }
-
-    fn remove(&mut self, id: SegmentId) -> Option<DiskSegment> {
-        self.files.remove(&id);
-        let segment = self.segments.remove(&id)?;
-        self.bytes -= segment.bytes;
-        self.copied_bytes -= segment.copied_bytes();
-        self.completed -= u64::from(segment.is_complete);
-        Some(segment)
-    }
-
-    /// The segments that this client must upload.
-    fn staged(&self) -> impl Iterator<Item = (SegmentId, DiskSegment)> {
-        self.segments
-            .iter()
-            .filter(|(_, segment)| segment.is_staged && !matches!(segment.copy, SecondCopy::KeptFor(_)))
-            .map(|(id, segment)| (*id, *segment))
     }
 }
 

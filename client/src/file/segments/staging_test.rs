@@ -9,12 +9,12 @@ use pando_types::{Errno, FsError};
 use tempfile::TempDir;
 
 use super::*;
-use crate::file::Files;
 use crate::file::handle::OpenMode;
-use crate::file::open_files::{Buffers, READ_RESERVE};
+use crate::file::open_files::READ_RESERVE;
 use crate::file::segments::staging::{Staging, StagingDisk};
 use crate::file::testing::{FakeServer, Random, server, store};
 use crate::file::unstored::Unstored;
+use crate::file::{Buffers, Files};
 
 const MIB: usize = 1 << 20;
 const FILE: InodeId = InodeId(1);

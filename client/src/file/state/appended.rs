@@ -17,6 +17,7 @@ use pando_types::{Attr, Timestamp};
 use crate::file::handle::HandleId;
 use crate::file::state::FileState;
 use crate::file::state::pending::PendingChange;
+use crate::file::state::phase::UnfinishedAppend;
 use crate::memory::budget::MemoryGrant;
 
 /// The kernel splits a large write into pieces of 1 MiB, or up to a page less if the program's
@@ -25,13 +26,6 @@ const PIECE_BYTES_MIN: usize = (1 << 20) - 4096;
 /// A write counts as complete after this long without a next piece. A piece normally follows within
 /// microseconds, and on a very busy machine within tens of milliseconds.
 const PIECE_TIME_MAX: Duration = Duration::from_millis(50);
-
-/// An appending write of which more pieces may follow.
-pub(super) struct UnfinishedAppend {
-    handle: HandleId,
-    /// When the write counts as complete. `None` if another piece is certain to follow.
-    until: Option<Instant>,
-}
 
 impl FileState {
     /// Records a write at the end of the file.

@@ -6,17 +6,20 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Instant;
 
 use pando_types::command::{CommitContent, FileCommit};
 use pando_types::damage::LOST_RANGES_MAX;
-use pando_types::{Attr, FileRange, SessionId};
+use pando_types::limits::{EXTENTS_PER_COMMIT_MAX, PACKED_FILE_BYTES_MAX};
+use pando_types::{Attr, FileRange, FsError, SessionId};
 
-use crate::file::losses::LossEvent;
+use crate::file::losses::{LossEvent, lost_bytes};
 use crate::file::receipt::{CommitReceipt, FileFate};
 use crate::file::state::content::CommittedRange;
 use crate::file::state::pending::PendingChange;
+use crate::file::state::phase::{ActiveCommit, CommitPhase};
 use crate::file::state::sealed::{BlockPiece, BlockStatus, SealedBlock};
-use crate::file::state::{ActiveCommit, ByteSource, CommitPhase, FileState};
+use crate::file::state::{ByteSource, FileState};
 
 /// How much of a file's changes a commit should hold.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,7 +48,60 @@ pub(crate) struct PreparedCommit {
     pub(crate) fence: Option<SessionId>,
 }
 
+/// The next step of a commit.
+pub(crate) enum CommitStep {
+    Nothing,
+    /// An append is in progress, and a commit would tear it.
+    WaitForAppend,
+    /// The content goes into a shared segment.
+    Packed(PreparedCommit),
+    /// The commit needs no upload.
+    Plain(PreparedCommit),
+    /// Each of these blocks is first uploaded as a segment of its own.
+    Large(Vec<Arc<SealedBlock>>, CommitScope),
+}
+
 impl FileState {
+    /// Whether the uncommitted bytes fit into a shared segment, and no upload of them has started.
+    pub(crate) fn is_small(&self) -> bool {
+        let sealed = self.sealed_blocks();
+        let sealed_bytes: u64 = sealed.iter().map(|b| b.length).sum();
+        sealed.iter().all(|b| b.status() == BlockStatus::Idle)
+            && sealed_bytes + self.dirty_bytes() <= PACKED_FILE_BYTES_MAX as u64
+    }
+
+    pub(crate) fn next_step(
+        &mut self,
+        inline_max: usize,
+        now: Instant,
+        append_deadline: Instant,
+    ) -> Result<CommitStep, FsError> {
+        if self.is_lost() {
+            return Err(lost_bytes());
+        }
+        if self.is_clean() {
+            return Ok(CommitStep::Nothing);
+        }
+        if now < append_deadline && self.is_being_appended(now) {
+            return Ok(CommitStep::WaitForAppend);
+        }
+        let is_small = self.is_small();
+        let inline = if is_small && self.has_pending_content() { self.inline(inline_max) } else { None };
+        let is_inline = inline.is_some();
+        self.seal_all();
+        // Memory reclaim may have started to upload some of the blocks.
+        if !is_small || !self.claim_blocks() {
+            let scope =
+                CommitScope { sequence: self.sequence(), pieces_max: EXTENTS_PER_COMMIT_MAX, size: self.size() };
+            return Ok(CommitStep::Large(self.sealed_blocks(), scope));
+        }
+        Ok(match self.prepare_commit(&CommitScope::ALL, inline) {
+            None => CommitStep::Nothing,
+            Some(prepared) if is_inline || prepared.pieces.is_empty() => CommitStep::Plain(prepared),
+            Some(prepared) => CommitStep::Packed(prepared),
+        })
+    }
+
     /// The whole content, if it can be committed inline: it is in memory and at most `bytes_max`
     /// long.
     pub(crate) fn inline(&self, bytes_max: usize) -> Option<Vec<u8>> {
@@ -118,7 +174,7 @@ impl FileState {
         if pending.is_empty() && pieces.is_empty() {
             return None;
         }
-        debug_assert!(!self.lost || pieces.is_empty(), "a file that has lost bytes commits none");
+        debug_assert!(!self.is_lost() || pieces.is_empty(), "a file that has lost bytes commits none");
         debug_assert!(pieces.is_sorted_by(|a, b| a.offset + a.length <= b.offset), "pieces do not overlap");
         pending.content |= !pieces.is_empty();
         let commit = self.file_commit(&pending, inline);

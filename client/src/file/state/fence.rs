@@ -7,13 +7,7 @@ use pando_types::{FsError, SessionId};
 
 use crate::file::handle::HandleId;
 use crate::file::state::FileState;
-
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct LockFence {
-    pub(crate) session: SessionId,
-    /// False after the last unlock, while changes from before it are uncommitted.
-    pub(crate) is_held: bool,
-}
+use crate::file::state::phase::{Fencing, LockFence};
 
 pub(crate) fn lost_lock() -> FsError {
     FsError::unavailable("the lock on this file was lost with the mount's session; close the file, and lock it again")
@@ -22,29 +16,42 @@ pub(crate) fn lost_lock() -> FsError {
 impl FileState {
     /// The only session in which the file may be committed.
     pub(crate) fn fence(&self) -> Option<SessionId> {
-        self.fence.map(|fence| fence.session)
+        self.fencing.fence.map(|fence| fence.session)
+    }
+
+    /// What a successor cannot learn from the locks that this client still holds.
+    pub(crate) fn fencing_to_save(&self) -> Option<Fencing> {
+        let may_be_lost = self.fence().is_some() && self.active.is_some();
+        (may_be_lost || self.fencing.last_fenced_handle.is_some()).then_some(self.fencing)
+    }
+
+    pub(crate) fn inherit_fencing(&mut self, fencing: Fencing) {
+        self.fencing = fencing;
     }
 
     pub(crate) fn set_fence(&mut self, fence: LockFence) {
+        if !fence.is_held && (self.fencing.has_lost_lock || self.fence().is_some()) {
+            return;
+        }
         // A new lock must not let the changes under a lost one through.
         let session = self.fence().unwrap_or(fence.session);
-        self.fence = Some(LockFence { session, ..fence });
-        self.has_lost_lock = false;
+        self.fencing.fence = Some(LockFence { session, ..fence });
+        self.fencing.has_lost_lock = false;
         self.drop_unneeded_fence();
     }
 
     /// Records that the programs have released their last exclusive lock.
     pub(crate) fn mark_unlocked(&mut self) {
-        if let Some(fence) = &mut self.fence {
+        if let Some(fence) = &mut self.fencing.fence {
             fence.is_held = false;
         }
-        self.has_lost_lock = false;
+        self.fencing.has_lost_lock = false;
         self.drop_unneeded_fence();
     }
 
     pub(super) fn drop_unneeded_fence(&mut self) {
         if self.is_clean() {
-            self.fence.take_if(|fence| !fence.is_held);
+            self.fencing.fence.take_if(|fence| !fence.is_held);
         }
     }
 
@@ -55,9 +62,9 @@ impl FileState {
         if self.active.is_some() {
             return Ok(());
         }
-        let Some(fence) = self.fence.take_if(|fence| Some(fence.session) != live) else { return Ok(()) };
-        self.last_fenced_handle = Some(last_handle);
-        self.has_lost_lock = fence.is_held;
+        let Some(fence) = self.fencing.fence.take_if(|fence| Some(fence.session) != live) else { return Ok(()) };
+        self.fencing.last_fenced_handle = Some(last_handle);
+        self.fencing.has_lost_lock = fence.is_held;
         if self.is_clean() {
             return Ok(());
         }
@@ -66,10 +73,10 @@ impl FileState {
     }
 
     pub(crate) fn check_not_fenced(&self, handle: HandleId) -> Result<(), FsError> {
-        if Some(handle) <= self.last_fenced_handle { Err(lost_lock()) } else { self.check_no_lost_lock() }
+        if Some(handle) <= self.fencing.last_fenced_handle { Err(lost_lock()) } else { self.check_no_lost_lock() }
     }
 
     pub(crate) fn check_no_lost_lock(&self) -> Result<(), FsError> {
-        if self.has_lost_lock { Err(lost_lock()) } else { Ok(()) }
+        if self.fencing.has_lost_lock { Err(lost_lock()) } else { Ok(()) }
     }
 }

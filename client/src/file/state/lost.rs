@@ -8,12 +8,17 @@ use pando_types::{FileRange, FsError, RangeSet, SegmentId};
 use crate::file::losses::{self, Loss, LossEvent};
 use crate::file::state::FileState;
 use crate::file::state::pending::PendingChange;
+use crate::file::state::phase::Setback;
 
 impl FileState {
     /// Drops all uncommitted changes, and refuses new ones until the file is truncated to zero.
     pub(crate) fn mark_lost(&mut self) {
         self.discard(losses::lost_bytes());
-        self.lost = true;
+        self.setback = Some(Setback::Lost);
+    }
+
+    pub(crate) fn is_lost(&self) -> bool {
+        matches!(self.setback, Some(Setback::Lost))
     }
 
     /// At a failed last close: records the changes as lost, and only awaits the end of the active

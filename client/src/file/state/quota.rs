@@ -3,26 +3,17 @@
 //! Invariant: after a refusal, a program that goes on writing cannot mix its new bytes with the old
 //! content, or leave a hole where its dropped bytes were.
 
-use pando_metaclient::clock::now;
 use pando_types::command::AttrChange;
 use pando_types::{Errno, ErrorKind, FsError};
 
 use crate::file::handle::HandleId;
 use crate::file::state::FileState;
+use crate::file::state::phase::{Refusal, Setback};
 
 /// The error of a write or a commit that does not fit.
 pub(crate) fn exceeded() -> FsError {
     let detail = "a quota is full; delete files or raise it; `pando quota get` shows it".into();
     FsError { kind: ErrorKind::User, errno: Errno::EDQUOT, detail }
-}
-
-/// Changes that were dropped because a quota has refused them.
-#[derive(Clone, Copy)]
-pub(super) struct Refusal {
-    /// The newest handle at that time.
-    pub(super) last_handle: HandleId,
-    /// The changes included a truncation of the old content to zero.
-    was_replacing: bool,
 }
 
 impl FileState {
@@ -54,7 +45,7 @@ impl FileState {
         let mut all = self.active.as_ref().map(|active| active.pending.clone()).unwrap_or_default();
         all.merge(self.pending.clone());
         self.requeue_commit();
-        let is_retried = may_succeed && !self.lost;
+        let is_retried = may_succeed && !self.is_lost();
         if !is_retried {
             self.pending = all;
             self.drop_refused(last_handle);
@@ -65,18 +56,21 @@ impl FileState {
     /// Returns to the committed content. A new owner or mode stays pending.
     pub(crate) fn drop_refused(&mut self, last_handle: HandleId) {
         let AttrChange { mode, uid, gid, .. } = self.pending.change;
-        self.refusal = Some(Refusal { last_handle, was_replacing: self.is_replacing() });
+        let changed = self.pending.changed;
+        self.setback = Some(Setback::Refused(Refusal { last_handle, was_replacing: self.is_replacing() }));
         self.discard(exceeded());
-        self.lost = false;
-        self.pending.set(&AttrChange { mode, uid, gid, ..AttrChange::default() }, now());
+        self.pending.set(&AttrChange { mode, uid, gid, ..AttrChange::default() }, changed);
     }
 
     /// Whether a write at an offset would continue changes that were dropped. Otherwise the handle
     /// has started anew, and the refusal is forgotten.
     pub(crate) fn continues_refused(&mut self, handle: HandleId, offset: u64) -> bool {
-        let Some(refusal) = self.refusal.filter(|refusal| handle <= refusal.last_handle) else { return false };
+        let Some(Setback::Refused(refusal)) = self.setback else { return false };
+        if handle > refusal.last_handle {
+            return false;
+        }
         let continues = refusal.was_replacing || offset > self.size();
-        self.refusal = continues.then_some(refusal);
+        self.setback.take_if(|_| !continues);
         continues
     }
 }

@@ -1,6 +1,7 @@
 //! Tests of a file's state alone: the content of a commit, and the state after a commit fails.
 
 use super::*;
+use crate::file::state::commit::{CommitScope, PreparedCommit};
 use crate::file::state::sealed::SegmentLocation;
 use crate::file::testing::attr;
 use crate::memory::budget::Purpose;
@@ -92,10 +93,10 @@ fn requeued_commit_keeps_buffered_blocks_and_loses_uploaded_ones() {
     assert_eq!((again.pieces.len(), again.commit.size), (2, 7));
     store(&again.blocks[0], 1);
     state.requeue_commit();
-    assert!(state.lost && state.size() == 0);
+    assert!(state.is_lost() && state.size() == 0);
     assert_eq!(budget.usage().0, again.blocks.iter().filter(|b| b.runs().is_some()).count() as u64 * 768);
     state.truncate(0, NOW, false);
-    assert!(!state.lost);
+    assert!(!state.is_lost());
 }
 
 #[test]

@@ -5,7 +5,6 @@
 //! Invariant: the range of a summary covers every uncommitted byte.
 
 use std::collections::BTreeMap;
-use std::time::Instant;
 
 use pando_metaclient::sent_commit::CommitId;
 use pando_types::{Attr, InodeId, SegmentId, Timestamp};
@@ -14,9 +13,10 @@ use serde::{Deserialize, Serialize};
 use crate::file::claims::SegmentClaim;
 use crate::file::handle::HandleId;
 use crate::file::receipt::ReplyPosition;
+use crate::file::state::FileState;
 use crate::file::state::pending::PendingChange;
+use crate::file::state::phase::{CommitPhase, Setback};
 use crate::file::state::sealed::{BlockPiece, BlockStatus, SealedBlock, SegmentLocation};
-use crate::file::state::{CommitPhase, FileState};
 
 /// What a file loses if the process dies now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -86,11 +86,10 @@ struct StoredPiece {
 impl FileState {
     /// `None` if the death of the process would take nothing from this file.
     pub(crate) fn uncommitted(&self) -> Option<UncommittedSummary> {
-        let last_refused_handle = if self.lost {
-            Some(HandleId(u64::MAX))
-        } else {
-            self.refusal.map(|refusal| refusal.last_handle).max(self.last_fenced_handle)
-        };
+        let last_refused_handle = self.setback.map(|setback| match setback {
+            Setback::Refused(refusal) => refusal.last_handle,
+            Setback::Lost => HandleId(u64::MAX),
+        });
         if self.is_clean() && last_refused_handle.is_none() {
             return None;
         }
@@ -161,6 +160,5 @@ impl FileState {
             self.sequence = self.sequence.max(sequence);
         }
         self.pending = stored.pending;
-        self.touch(Instant::now());
     }
 }

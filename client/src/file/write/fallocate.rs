@@ -42,7 +42,7 @@ impl Files {
             self.check_quota(&handle.file, offset, length).await?;
         }
         loop {
-            let done = handle.file.with(|state| match state.lost {
+            let done = handle.file.with(|state| match state.is_lost() {
                 true => Err(handle.file.last_failure()),
                 false => state.check_not_fenced(id).and_then(|()| allocate(state, mode, offset, end)),
             });

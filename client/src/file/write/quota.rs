@@ -10,9 +10,10 @@ use std::sync::Arc;
 use pando_types::FsError;
 
 use crate::file::Files;
-use crate::file::handle::FileHandle;
 use crate::file::open_file::OpenFile;
-use crate::file::projects::{ANSWER_TIME_MAX, KnownAccount, ProjectAccount};
+use crate::file::open_handle::FileHandle;
+use crate::file::projects::accounts::ProjectAccount;
+use crate::file::projects::{ANSWER_TIME_MAX, KnownAccount};
 use crate::file::state::FileState;
 use crate::file::state::quota::exceeded;
 

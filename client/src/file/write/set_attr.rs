@@ -11,8 +11,9 @@ use pando_types::limits::FILE_BYTES_MAX;
 use pando_types::{Attr, Errno, FsError, InodeId};
 
 use crate::file::Files;
-use crate::file::handle::{FileHandle, HandleId};
+use crate::file::handle::HandleId;
 use crate::file::open_file::OpenFile;
+use crate::file::open_handle::FileHandle;
 
 /// The result of trying to add a change of attributes to an open file.
 enum SetResult {
@@ -82,7 +83,7 @@ impl Files {
                 return Ok(SetResult::AfterCommit);
             }
             // A file that has lost bytes commits nothing until it is truncated to zero.
-            if file.with(|state| state.lost) {
+            if file.with(|state| state.is_lost()) {
                 return if size.is_some() { Err(file.last_failure()) } else { Ok(SetResult::SendToServer) };
             }
         }

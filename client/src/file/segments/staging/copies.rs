@@ -5,22 +5,19 @@
 //! segment twice does no harm.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::AtomicBool;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
-use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt;
-use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 use pando_segments::SegmentError;
 use pando_tasks::{Worker, WorkerKind};
 use pando_types::cache_group::MemberId;
 use pando_types::{FsError, SegmentId, SessionId};
-use parking_lot::Mutex;
-use tokio::time::Instant;
 
-use super::{DiskSegment, StagingArea, StagingDisk};
+use super::StagingArea;
+use super::index::SecondCopy;
 use crate::file::segments::objects::rebuild_object;
 use crate::group::CacheGroup;
 
@@ -30,50 +27,6 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 const RECOPY_PAUSE: Duration = Duration::from_secs(10);
 /// By this time after its start, a client has joined its group.
 const JOINED_TIME: Duration = Duration::from_secs(3);
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum SecondCopy {
-    None,
-    /// This partner has one.
-    At(MemberId),
-    /// The local bytes cannot be read, so another member must upload them.
-    Needed,
-    /// This is one, which its writer is to upload.
-    KeptFor(MemberId),
-    /// This is one, which this client uploads.
-    Adopted,
-}
-
-pub(super) struct CopyState {
-    group: OnceLock<Weak<CacheGroup>>,
-    are_required: AtomicBool,
-    is_ending: AtomicBool,
-    was_gone: AtomicBool,
-    started: Instant,
-    is_in_memory: bool,
-    /// The sessions whose records this client removes if their writers are gone.
-    sessions: Mutex<BTreeSet<SessionId>>,
-}
-
-impl CopyState {
-    pub fn new(disk: &StagingDisk) -> CopyState {
-        CopyState {
-            group: OnceLock::new(),
-            are_required: AtomicBool::new(false),
-            is_ending: AtomicBool::new(false),
-            was_gone: AtomicBool::new(false),
-            started: Instant::now(),
-            is_in_memory: statfs(&disk.folder).is_ok_and(|found| found.filesystem_type() == TMPFS_MAGIC),
-            sessions: Mutex::new(disk.left.iter().map(|(id, ..)| id.session).collect()),
-        }
-    }
-}
-
-impl DiskSegment {
-    pub(super) fn copied_bytes(&self) -> u64 {
-        if matches!(self.copy, SecondCopy::KeptFor(_) | SecondCopy::Adopted) { self.bytes } else { 0 }
-    }
-}
 
 impl StagingArea {
     /// Holds even if the group cannot be joined. All segments then go to the store.

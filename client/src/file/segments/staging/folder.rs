@@ -17,9 +17,17 @@ use pando_segments::{Listed, SegmentError, Store, StoreConfig};
 use pando_types::limits::STAGED_PLACE_BYTES_MAX;
 use pando_types::{Format, FsError, SegmentId, SessionId};
 
-use super::Staging;
 use super::count::SegmentCount;
 use super::saved::{SavedStaging, SegmentFiles};
+
+/// The location and size of the staging disk.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Staging {
+    /// A folder on a local disk that no other mount uses.
+    pub folder: PathBuf,
+    /// The limit for the size of all segments in the folder.
+    pub bytes_max: u64,
+}
 
 /// An opened and locked staging folder.
 pub(crate) struct StagingDisk {

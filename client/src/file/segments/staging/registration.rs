@@ -3,14 +3,18 @@
 //! Invariant: a record ends as "stored" only if none of its session's segments may be lost.
 
 use std::collections::{BTreeSet, HashSet};
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
 
-use pando_tasks::Worker;
+use pando_tasks::{Worker, WorkerKind};
 use pando_types::{Errno, FsError, SessionId};
 
 use super::{QUIET_TIME, StagingArea};
 
 impl StagingArea {
+    pub(super) fn start_registration(self: &Arc<Self>) {
+        self.workers.start(WorkerKind::StagingRegistration, |worker| keep_registered(worker, Arc::downgrade(self)));
+    }
+
     pub(super) async fn register(&self, session: SessionId) -> Result<(), FsError> {
         let mut registered = self.registered.lock().await;
         if !registered.contains(&session) {
@@ -80,7 +84,7 @@ impl StagingArea {
     }
 }
 
-pub(super) async fn keep_registered(worker: Worker, area: Weak<StagingArea>) {
+async fn keep_registered(worker: Worker, area: Weak<StagingArea>) {
     let mut is_known = false;
     while let Some(staging) = area.upgrade() {
         let is_due = !is_known || staging.needs_sync();

@@ -1,0 +1,66 @@
+//! One handle of an open file, and the failures that it has reported.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Instant;
+
+use pando_types::FsError;
+
+use crate::file::handle::{HandleId, OpenMode};
+use crate::file::open_file::OpenFile;
+use crate::use_counters::UseCounter;
+
+pub(crate) struct FileHandle {
+    pub(crate) id: HandleId,
+    pub(crate) file: Arc<OpenFile>,
+    pub(crate) mode: OpenMode,
+    pub(crate) opened: Instant,
+    /// The number of the last failure that was reported through this handle.
+    reported: AtomicU64,
+    /// Where its reads and writes are counted for Data Insight.
+    pub(crate) uses: OnceLock<Arc<UseCounter>>,
+    has_written: AtomicBool,
+}
+
+impl FileHandle {
+    /// Failures from before the open are not reported through the new handle.
+    pub(crate) fn new(id: HandleId, file: Arc<OpenFile>, mode: OpenMode) -> FileHandle {
+        let reported = AtomicU64::new(file.failures());
+        FileHandle {
+            id,
+            file,
+            mode,
+            opened: Instant::now(),
+            reported,
+            uses: OnceLock::new(),
+            has_written: AtomicBool::new(false),
+        }
+    }
+
+    /// A program that reads back a file that it writes has not used the directory as an input.
+    pub(crate) fn count_read(&self, bytes: usize) {
+        if let Some(counter) = self.uses.get().filter(|_| !self.has_written.load(Ordering::Relaxed)) {
+            counter.add_read(0, bytes as u64);
+        }
+    }
+
+    pub(crate) fn count_write(&self) {
+        if let Some(counter) = self.uses.get() {
+            self.has_written.store(true, Ordering::Relaxed);
+            counter.add_write();
+        }
+    }
+
+    /// Returns the file's last failure, unless this handle has reported it already.
+    pub(crate) fn report_failure(&self) -> Result<(), FsError> {
+        self.file.report_failure(&self.reported)
+    }
+
+    /// Passes `result` on. If it is an error, the file's failures so far count as reported.
+    pub(crate) fn mark_reported<T>(&self, result: Result<T, FsError>) -> Result<T, FsError> {
+        if result.is_err() {
+            self.reported.fetch_max(self.file.failures(), Ordering::Relaxed);
+        }
+        result
+    }
+}

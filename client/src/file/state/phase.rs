@@ -1,0 +1,67 @@
+//! The parts of a file's state that say what may happen next. Not here: its bytes.
+
+use std::time::Instant;
+
+use pando_types::SessionId;
+use serde::{Deserialize, Serialize};
+
+use crate::file::handle::HandleId;
+use crate::file::receipt::CommitReceipt;
+use crate::file::state::pending::PendingChange;
+
+/// A prepared commit whose result has not been applied yet.
+pub(super) struct ActiveCommit {
+    pub(super) pending: PendingChange,
+    /// The sequence number of the last block in the commit.
+    pub(super) sequence: u64,
+    pub(super) phase: CommitPhase,
+}
+
+pub(super) enum CommitPhase {
+    /// It waits for its batch or for an upload.
+    Prepared,
+    Sent(CommitReceipt),
+    /// Its call has ended without a reply. Only its shard can end it (`commit/unanswered.rs`).
+    Unanswered(CommitReceipt),
+}
+
+/// Why writers cannot go on where they were.
+#[derive(Clone, Copy)]
+pub(super) enum Setback {
+    /// Until the writer starts again.
+    Refused(Refusal),
+    /// Until the file is emptied.
+    Lost,
+}
+
+/// Changes that were dropped because a quota has refused them.
+#[derive(Clone, Copy)]
+pub(super) struct Refusal {
+    /// The newest handle at that time.
+    pub(super) last_handle: HandleId,
+    /// The changes included a truncation of the old content to zero.
+    pub(super) was_replacing: bool,
+}
+
+/// An appending write of which more pieces may follow.
+pub(super) struct UnfinishedAppend {
+    pub(super) handle: HandleId,
+    /// When the write counts as complete. `None` if another piece is certain to follow.
+    pub(super) until: Option<Instant>,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Fencing {
+    pub(super) fence: Option<LockFence>,
+    /// The handles up to this one were open under a lock that is lost, and must not write.
+    pub(super) last_fenced_handle: Option<HandleId>,
+    /// A program still relies on that lock, and may open the file again. So no handle may write.
+    pub(super) has_lost_lock: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct LockFence {
+    pub(crate) session: SessionId,
+    /// False after the last unlock, while changes from before it are uncommitted.
+    pub(crate) is_held: bool,
+}

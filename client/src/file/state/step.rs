@@ -1,0 +1,67 @@
+//! One step of a file's state machine, and the invariants that hold after each.
+
+use crate::file::losses::LossEvent;
+use crate::file::state::FileState;
+use crate::file::state::phase::CommitPhase;
+
+/// The states of the diagram in `docs/internals/data-path.md`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum FilePhase {
+    Clean,
+    Dirty,
+    Prepared,
+    Sent,
+    Unanswered,
+    Lost,
+}
+
+impl FilePhase {
+    fn may_follow(self, before: FilePhase) -> bool {
+        use FilePhase::{Clean, Dirty, Lost, Prepared, Sent, Unanswered};
+        self == before
+            || matches!(
+                (before, self),
+                (Dirty, Prepared) | (Prepared, Sent) | (Sent, Unanswered) | (_, Clean | Dirty | Lost)
+            )
+    }
+}
+
+impl FileState {
+    /// Runs `act`, and passes each change of the file's losses to `emit`.
+    pub(crate) fn step<T>(&mut self, act: impl FnOnce(&mut FileState) -> T, emit: impl FnMut(LossEvent)) -> T {
+        let before = self.phase();
+        let result = act(self);
+        self.check(before);
+        self.events.drain(..).for_each(emit);
+        result
+    }
+
+    fn phase(&self) -> FilePhase {
+        match self.active.as_ref().map(|active| &active.phase) {
+            _ if self.is_lost() => FilePhase::Lost,
+            Some(CommitPhase::Prepared) => FilePhase::Prepared,
+            Some(CommitPhase::Sent(_)) => FilePhase::Sent,
+            Some(CommitPhase::Unanswered(_)) => FilePhase::Unanswered,
+            None if self.is_clean() => FilePhase::Clean,
+            None => FilePhase::Dirty,
+        }
+    }
+
+    fn check(&self, before: FilePhase) {
+        let phase = self.phase();
+        if matches!(phase, FilePhase::Clean | FilePhase::Lost) {
+            assert!(self.dirty.written().is_empty() && self.sealed.len() == 0, "a {phase:?} file has no unsaved bytes");
+            debug_assert!(phase == before || !self.events.is_empty(), "changes end by a commit or a recorded loss");
+        }
+        debug_assert!(phase.may_follow(before), "{phase:?} cannot follow {before:?}");
+        debug_assert!(!self.has_bytes_from(self.size()), "unsaved bytes lie within the size");
+        debug_assert!(self.deferred.is_none() || self.active.is_some(), "attributes wait only for a commit");
+        debug_assert!(!self.fencing.has_lost_lock || self.fence().is_none(), "a lost lock has no fence");
+    }
+
+    fn has_bytes_from(&self, at: u64) -> bool {
+        let written = self.dirty.written();
+        written.end_of(at).or(written.next_start(at)).or(self.sealed.next_start(at)).is_some()
+            || self.sealed.find(at).is_some()
+    }
+}
