@@ -77,6 +77,13 @@ pub unsafe extern "C" fn getrandom(buffer: *mut c_void, length: size_t, _flags: 
     length as ssize_t
 }
 
+/// Replaces the C library's function, because clients mix the process id into random numbers.
+// SAFETY: the signature is that of the C library.
+#[unsafe(no_mangle)]
+pub extern "C" fn getpid() -> libc::pid_t {
+    libc::pid_t::MAX
+}
+
 #[test]
 fn getrandom_is_determined_by_the_seed() {
     use std::hash::{BuildHasher, RandomState};

@@ -1,6 +1,6 @@
 //! Scenarios with the real `client`: programs on three machines write the same files under faults.
 //!
-//! Each kind of program has its own file here, with its oracle. Not here: FUSE and cache groups.
+//! Each kind of program has its own file here, with its oracle. Not here: FUSE.
 
 mod checkpoints;
 mod faults;
@@ -10,6 +10,7 @@ mod journals;
 mod link;
 mod logs;
 mod machine;
+mod members;
 mod private_files;
 mod publishing;
 mod races;
@@ -48,6 +49,12 @@ fn scenario(name: &str) -> Scenario {
                 [Fault::LostDisk, Fault::LostDisk, Fault::LostDisk, Fault::Reboot, Fault::Link(LinkState::Down)];
             Scenario { faults: [Fault::REPORTED, &others].concat(), mostly_stages: true, ..all }
         }
+        "group" => Scenario { mostly_stages: true, has_group: true, ..all },
+        "group_checkpoints" => {
+            let mut alone = scenario("checkpoints");
+            alone.faults.extend([Fault::LostPartner; 3]);
+            Scenario { has_group: true, ..alone }
+        }
         other => panic!("there is no scenario writers/{other}"),
     }
 }
@@ -57,7 +64,7 @@ pub async fn run_scenario(name: &str, world: Arc<World>) {
     if name == "races" {
         return tokio::time::timeout(4 * TIMEOUT, races::run_all(&job)).await.expect("a race ends");
     }
-    if name == "checkpoints" {
+    if name.ends_with("checkpoints") {
         let training = Training::default();
         run_under_faults(&job, job.repeat(|| training.run(&job))).await;
         training.check(&job).await;
@@ -111,6 +118,7 @@ fn outages_neither_lose_nor_repeat_a_write() {
 #[test]
 fn acknowledged_data_appears_once_through_crashes_and_full_quotas() {
     run_seeds("writers/all", 6);
+    run_seeds("writers/group", 3);
 }
 
 #[test]
@@ -131,6 +139,7 @@ fn abandoned_uploads_are_collected_while_their_mounts_run() {
 #[test]
 fn job_resumes_from_a_whole_checkpoint_after_staging_disks_are_lost() {
     run_seeds("writers/checkpoints", 6);
+    run_seeds("writers/group_checkpoints", 4);
 }
 
 #[test]
@@ -145,6 +154,8 @@ fn commits_and_locks_stay_right_in_rare_orders_of_events() {
 
 #[test]
 fn one_seed_gives_one_digest_also_with_real_clients() {
-    let run = Run { scenario: "writers/all".into(), seed: 1 };
-    assert_eq!(run.run_in_child(), run.run_in_child());
+    for scenario in ["writers/all", "writers/group_checkpoints"] {
+        let run = Run { scenario: scenario.into(), seed: 1 };
+        assert_eq!(run.run_in_child(), run.run_in_child());
+    }
 }

@@ -25,6 +25,8 @@ pub enum Fault {
     Reboot,
     /// A machine that could not upload comes back with an empty staging disk.
     LostDisk,
+    /// The same, after another machine has lost its disk with some of the second copies.
+    LostPartner,
     FullQuota,
     /// All machines are frozen for longer than the servers remember a closed session.
     HoursOfSilence,
@@ -99,6 +101,12 @@ async fn apply(job: &Job, machine: &Machine, fault: Fault) {
         Fault::Reboot => machine.reboot(false).await,
         Fault::LostDisk => {
             store_outage(job, machine).await;
+            machine.reboot(true).await;
+        }
+        Fault::LostPartner => {
+            store_outage(job, machine).await;
+            world.random.pick(&job.machines).reboot(true).await;
+            job.pause().await;
             machine.reboot(true).await;
         }
         Fault::FullQuota => {

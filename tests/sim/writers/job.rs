@@ -27,6 +27,8 @@ pub struct Scenario {
     /// A file is renamed by another machine than its writer.
     pub publishes_elsewhere: bool,
     pub mostly_stages: bool,
+    /// The machines form a cache group, and keep second copies of their staged data.
+    pub has_group: bool,
     /// The store must become empty while the mounts are running.
     pub stays_mounted: bool,
 }
@@ -58,16 +60,17 @@ impl Job {
         // Most of a run's time goes to Raft, which other scenarios test.
         let nodes = if world.seed.is_multiple_of(4) { 3 } else { 1 };
         world.start_cluster(nodes, world.random.between(1, 3) as usize).await;
-        let observer = Machine::boot(&world, "observer", false).await;
+        let observer = Machine::boot(&world, "observer", false, None).await;
         let mut directories = Vec::new();
         for number in 0..4 {
             let node = NewNode::Directory { slot: InodeId::ROOT.slot() };
             directories.push(create(&observer, InodeId::ROOT, &format!("top-{number}"), node).await.unwrap());
         }
+        let group = scenario.has_group.then(Arc::default);
         let mut machines = Vec::new();
         for name in ["a", "b", "c"] {
             let has_staging = world.random.below(4) < if scenario.mostly_stages { 3 } else { 1 };
-            machines.push(Machine::boot(&world, name, has_staging).await);
+            machines.push(Machine::boot(&world, name, has_staging, group.clone()).await);
         }
         Job { world, scenario, machines, observer, directories, last_number: Cell::new(0), has_ended: Cell::new(false) }
     }

@@ -10,13 +10,16 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use pando_client::mount_state::MountState;
-use pando_client::{BUFFER_BYTES_MIN, Client, ClientConfig, HandleId, InheritedHandle, Keeper, Meta, Pool, Staging};
+use pando_client::{
+    BUFFER_BYTES_MIN, CacheGroupConfig, Client, ClientConfig, HandleId, InheritedHandle, Keeper, Meta, Pool, Staging,
+};
 use pando_segments::{Store, StoreFaults, StoreRetryPolicy};
 use pando_types::{FsError, InodeId};
 use tokio::sync::{RwLock, watch};
 use tokio::time::sleep;
 
 use super::link::Link;
+use super::members::GroupNetwork;
 use crate::net::MOUNT;
 use crate::world::{World, address};
 
@@ -31,6 +34,7 @@ pub struct Machine {
     pub reboots: Cell<u32>,
     store: Store,
     config: ClientConfig,
+    group: Option<Arc<GroupNetwork>>,
     process: watch::Sender<Option<Client>>,
     /// Each request holds it for reading, and a replacement for writing.
     requests: RwLock<()>,
@@ -47,7 +51,7 @@ impl Keeper for NoCache {
 
 impl Machine {
     /// Mounts with random options.
-    pub async fn boot(world: &Arc<World>, name: &str, has_staging: bool) -> Machine {
+    pub async fn boot(world: &Arc<World>, name: &str, has_staging: bool, group: Option<Arc<GroupNetwork>>) -> Machine {
         let name = format!("{MOUNT}-{name}");
         let random = &world.random;
         let mut config = ClientConfig {
@@ -72,6 +76,7 @@ impl Machine {
             reboots: Cell::new(0),
             store: store.with_distance(!random.one_in(3)),
             config,
+            group,
             process: watch::Sender::new(None),
             requests: RwLock::default(),
         };
@@ -154,7 +159,8 @@ impl Machine {
     async fn start(&self, mut state: MountState) {
         let seeds = Vec::from_iter(self.world.nodes().into_iter().map(address)).join(",");
         for _ in 0..10 {
-            let pool = Pool::with_transport(self.link.clone());
+            let pool =
+                Pool::with_transport(self.link.clone()).with_member_network(self.group.clone().unwrap_or_default());
             let Ok(meta) = Meta::connect_with_state(pool, &seeds, self.config.retry, state.clone()).await else {
                 state = reopen(&state);
                 continue;
@@ -170,6 +176,13 @@ impl Machine {
     }
 
     async fn take_over(&self, client: &Client) -> Result<(), FsError> {
+        if self.group.is_some() {
+            let mut config = CacheGroupConfig::new("job".parse().unwrap());
+            config.machine = Some(self.name.clone());
+            config.memory_bytes = Some(16 << 20);
+            config.copies_staged = self.config.staging.is_some();
+            client.join_cache_group(config).await?;
+        }
         client.keep(Arc::new(NoCache)).await?;
         if client.mount_state().is_inherited() {
             let handles = self.handles.borrow().values().copied().collect();
