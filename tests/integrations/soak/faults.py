@@ -3,13 +3,15 @@
 None takes a majority away for as long as a mount waits, so no call of the load may fail.
 """
 
+import errno
 import os
 import re
 import shutil
+import subprocess
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from random import Random
@@ -32,6 +34,7 @@ CLOCK_TOLERANCE_SECONDS = 60
 LEADER_SHARE = 0.7
 MOUNT_RESTARTS = 5
 STAGED_BYTES = 10 << 20
+BEYOND_A_SESSION_SECONDS = 40
 # Earlier kernels cannot repeat the calls that a mount's worker has left open.
 RESENDING_KERNEL = [6, 9]
 
@@ -252,9 +255,15 @@ def slow_store(context: FaultContext) -> None:
     context.cluster.check_alive()
 
 
-def _mounts_to_restart(context: FaultContext, action: str) -> Iterator[Mount]:
+def _can_restart_mounts(context: FaultContext, action: str) -> bool:
     if [int(part) for part in re.findall(r"\d+", os.uname().release)[:2]] < RESENDING_KERNEL:
         context.log(f"{action}: skipped, because this kernel cannot resend requests")
+        return False
+    return True
+
+
+def _mounts_to_restart(context: FaultContext, action: str) -> Iterator[Mount]:
+    if not _can_restart_mounts(context, action):
         return
     for _ in range(MOUNT_RESTARTS):
         time.sleep(context.random.uniform(0, context.hold_seconds / MOUNT_RESTARTS))
@@ -272,6 +281,63 @@ def kill_mount(context: FaultContext) -> None:
     for mount in _mounts_to_restart(context, "kill"):
         with all_bytes_saved():
             mount.crash()
+
+
+def _start_appender(path: Path, data: bytes) -> subprocess.Popen[bytes]:
+    """Returns once the data is written. The file stays open until the program's input ends."""
+    size_bytes = path.stat().st_size + len(data)
+    pipe = subprocess.PIPE
+    command = ["tee", "--append", str(path)]
+    program = subprocess.Popen(command, stdin=pipe, stdout=subprocess.DEVNULL, stderr=pipe)
+    assert program.stdin
+    program.stdin.write(data)
+    program.stdin.flush()
+    retry("the write", lambda: expect(path.stat().st_size >= size_bytes, path))
+    return program
+
+
+def kill_writer(context: FaultContext) -> None:
+    """A worker dies with unsaved bytes. Another mount can rename the file only if it is whole."""
+    if not _can_restart_mounts(context, "kill a writer"):
+        return
+    writer = context.random.choice(context.cluster.members)
+    content = context.random.randbytes(context.variant([1 << 20, 100, 100_000]))
+    context.log(f"kill the worker of {writer.point.name} with {len(content)} unsaved bytes")
+    probe = context.points[0] / "unsaved-probe"
+    probe.touch()
+    with _start_appender(writer.point / probe.name, content) as program:
+        writer.crash()
+    try:
+        probe = probe.rename(probe.with_suffix(".published"))
+    except OSError as error:
+        if error.errno != errno.EIO or program.returncode == 0:
+            raise
+        context.log("  the file is damaged, and is not renamed")
+    else:
+        if probe.read_bytes() != content:
+            raise HarnessError("a file that has lost bytes was renamed")
+    probe.unlink()
+
+
+def long_outage(context: FaultContext) -> None:
+    """The members append equal lines, and then get no answer for longer than a session."""
+    cluster = context.cluster
+    context.log(f"cut all members off the nodes for {BEYOND_A_SESSION_SECONDS} s")
+    probe = context.points[0] / "outage-probe"
+    probe.touch()
+    line = b"loss 0.5\n"
+    nodes = [node.host.ip for node in cluster.nodes]
+    with ExitStack() as programs:
+        for member in cluster.members:
+            programs.enter_context(_start_appender(member.point / probe.name, line))
+        for member in cluster.members:
+            member.host.cut(nodes, incoming=True, outgoing=context.variant([False, True]))
+        time.sleep(BEYOND_A_SESSION_SECONDS)
+        for member in cluster.members:
+            member.host.reconnect()
+    if probe.read_bytes() != line * len(cluster.members):
+        raise HarnessError(f"appends are lost or repeated: {probe.read_bytes()!r}")
+    probe.unlink()
 
 
 def fail_member(context: FaultContext) -> None:
@@ -341,6 +407,8 @@ FAULTS: dict[str, Callable[[FaultContext], None]] = {
     "replace": replace,
     "replace-mount": replace_mount,
     "kill-mount": kill_mount,
+    "kill-writer": kill_writer,
+    "long-outage": long_outage,
     "slow-store": slow_store,
     "kill-all": kill_all,
 }
