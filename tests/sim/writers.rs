@@ -128,7 +128,7 @@ fn acknowledged_data_appears_once_after_hours_of_silence() {
 
 #[test]
 fn no_machine_publishes_the_damaged_file_of_another() {
-    run_seeds("writers/other_publisher", 4);
+    run_seeds("writers/other_publisher", 5);
 }
 
 #[test]

@@ -43,12 +43,12 @@ impl Client {
             let locks = self.shared.locks.inherit()?;
             // Write-back may commit a file before all others are open again.
             self.shared.locks.fence_files(&locks);
-            let redelivery = self.namespace.delegations().begin_redelivery().await?;
+            let mut redelivery = self.namespace.delegations().begin_redelivery().await?;
 
             let changes = self.meta().resume_session().await;
             let is_request = |change: &InheritedChange| matches!(change.record.cause, ChangeCause::Request(_));
             let (requests, deliveries): (Vec<_>, Vec<_>) = changes.into_iter().partition(is_request);
-            redelivery.finish(deliveries).await;
+            redelivery.deliver(deliveries).await;
             for change in &requests {
                 if let ChangeOutcome::Answered(
                     Reply::Unlinked { inode, held } | Reply::Renamed { replaced: Some(inode), held, .. },
@@ -59,6 +59,7 @@ impl Client {
             }
             files.reopen(inherited_files).await?;
             self.shared.locks.fence_files(&locks);
+            redelivery.give_back().await;
             Ok(requests)
         })
     }

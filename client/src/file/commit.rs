@@ -19,6 +19,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use futures::future::join_all;
 use futures::stream::{self, StreamExt};
 use pando_metaclient::sent_commit::needs_ended_session;
 use pando_metrics::Wait;
@@ -119,6 +120,9 @@ impl Files {
             let mut pause = RETRY_PAUSE_MIN;
             while let Some(files) = files.upgrade() {
                 let is_done = files.table.is_orphan(inode) || files.commit_batched(&file).await.is_ok();
+                if !is_done {
+                    files.report_before_error(&file, true).await;
+                }
                 match files.table.finish_close(inode, file.with(|state| state.is_lost())) {
                     Some(AfterClose::Orphan) => return files.orphans.release(inode),
                     Some(_) => return,
@@ -137,7 +141,11 @@ impl Files {
     /// Commits every closed file that waits for its background commit. Tries all files, and returns
     /// the first failure. Failed commits are retried later.
     pub(crate) async fn commit_closed(self: &Arc<Self>) -> Result<(), FsError> {
-        self.commit_files(self.table.closing()).await
+        let committed = self.commit_files(self.table.closing()).await;
+        if committed.is_err() {
+            join_all(self.table.closing().iter().map(|file| self.report_before_error(file, true))).await;
+        }
+        committed
     }
 
     /// See [`crate::Client::fsync`].

@@ -35,7 +35,7 @@ fn path_of(step: u64) -> PathBuf {
 }
 
 fn weights(step: u64, rank: usize) -> Vec<u8> {
-    vec![1 + (step % 250) as u8; [40, 30_000, 1_200_000][(step as usize + rank) % 3]]
+    vec![1 + (step % 250) as u8; [40, 600_000, 30_000, 600_000, 1_100_000][(step as usize + rank) % 5]]
 }
 
 async fn run_on<T: Send + 'static>(

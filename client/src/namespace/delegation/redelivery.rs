@@ -67,20 +67,16 @@ impl Delegations {
     }
 
     async fn redeliver(&self, directory: InodeId, mut outbox: Outbox) {
-        loop {
+        while !outbox.is_empty() {
             let batch = take_batch(&mut outbox);
-            let last = outbox.is_empty();
             let last_number = batch.last_key_value().map_or(0, |(number, _)| *number);
             let record = ChangeRecord::new(self.meta.mount_state(), ChangeCause::Delivery { directory, last_number });
-            let delivery = Delivery { directory, changes: batch.values().cloned().collect(), last };
+            let delivery = Delivery { directory, changes: batch.values().cloned().collect(), last: false };
             let Ok(replies) = self.meta.recording(record).deliver(delivery).await else {
                 return self.record_lost(batch.values().chain(outbox.values()));
             };
             let refused = batch.values().zip(replies).filter(|(_, reply)| matches!(reply, Reply::Refused(_)));
             self.record_lost(refused.map(|(change, _)| change));
-            if last {
-                return;
-            }
         }
     }
 
@@ -96,7 +92,7 @@ impl Delegations {
 
 impl Redelivery<'_> {
     /// `sent` are the deliveries that the predecessor had begun.
-    pub(crate) async fn finish(mut self, sent: Vec<InheritedChange>) {
+    pub(crate) async fn deliver(&mut self, sent: Vec<InheritedChange>) {
         let delegations = self.delegations;
         for InheritedChange { record, outcome } in &sent {
             let ChangeCause::Delivery { directory, last_number } = record.cause else { continue };
@@ -115,8 +111,19 @@ impl Redelivery<'_> {
                 _ => delegations.record_lost(std::mem::take(outbox).values()),
             }
         }
+        let outboxes = Vec::from_iter(self.outboxes.iter_mut().map(|(root, outbox)| (*root, std::mem::take(outbox))));
         let redeliver = |(root, outbox)| delegations.redeliver(root, outbox);
-        stream::iter(self.outboxes).for_each_concurrent(RETURNS_PARALLEL_MAX, redeliver).await;
+        stream::iter(outboxes).for_each_concurrent(RETURNS_PARALLEL_MAX, redeliver).await;
+    }
+
+    /// Call it when the shards know the damaged files, because others may wait to rename them.
+    pub(crate) async fn give_back(self) {
+        let meta = &self.delegations.meta;
+        let give_back = |directory| async move {
+            // After a failure, the shard recalls the delegation.
+            meta.deliver(Delivery { directory, changes: Vec::new(), last: true }).await.ok();
+        };
+        stream::iter(self.outboxes.into_keys()).for_each_concurrent(RETURNS_PARALLEL_MAX, give_back).await;
     }
 }
 
