@@ -480,8 +480,28 @@ impl Client {
         // A job may write a file elsewhere, and move it into place.
         if parent != new_parent && self.namespace.hints().hint(new_parent, new_name).is_some() {
             self.note_write(new_parent);
+        } else if parent != new_parent {
+            self.invalidate_moved_tree(parent, new_parent);
+            if mode == RenameMode::Exchange {
+                self.invalidate_moved_tree(new_parent, parent);
+            }
         }
         Ok(renamed)
+    }
+
+    /// Others reach a directory that has left a delegation without recalling that. So the front end
+    /// must drop what it has cached under the delegation.
+    fn invalidate_moved_tree(&self, from: InodeId, to: InodeId) {
+        let delegations = self.namespace.delegations();
+        let root_of = |directory| delegations.of(directory).map(|delegation| delegation.root);
+        // A delegation may have evicted the directory, and still cover the front end's answers.
+        let may_cover = |root: &InodeId| self.namespace.hints().may_be_below(*root, self.meta().root())(from);
+        let mut roots = match root_of(from) {
+            Some(root) => vec![root],
+            None => delegations.tree_roots().into_iter().filter(may_cover).collect(),
+        };
+        roots.retain(|root| root_of(to) != Some(*root));
+        self.shared.recalls.invalidate(&roots);
     }
 
     /// Creates a hard link, after committing the file's bytes.

@@ -207,6 +207,11 @@ impl Delegations {
         self.lost.report_all()
     }
 
+    /// The top directories of the delegations that cover whole trees.
+    pub(crate) fn tree_roots(&self) -> Vec<InodeId> {
+        self.roots().values().filter(|delegation| !delegation.is_adopted).map(|delegation| delegation.root).collect()
+    }
+
     /// The delegation whose top directory is `root`.
     pub(crate) fn with_root(&self, root: InodeId) -> Option<Arc<HeldDelegation>> {
         self.roots().get(&root).cloned()

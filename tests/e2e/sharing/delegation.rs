@@ -51,6 +51,27 @@ fn stat_fields(path: &Path) -> [i128; 9] {
 
 /// Without fsync the name would be sent some milliseconds later, which is after the kill.
 #[test]
+fn tree_that_has_left_a_delegation_shows_the_changes_of_others() {
+    needs::pando();
+    let setup = SingleServer::start(2);
+    for is_evicted in [false, true] {
+        let top = setup.mount(0).join(format!("attempt-{is_evicted}"));
+        let step = format!("step-{is_evicted}");
+        let mut parent = top.join("parent");
+        fs::create_dir_all(parent.join("files")).unwrap();
+        fs::write(parent.join("files/rank"), "weights").unwrap();
+        assert!(parent.join("files/rank").exists());
+        if is_evicted {
+            fs::rename(&parent, top.join("renamed")).unwrap();
+            parent = top.join("renamed");
+        }
+        fs::rename(parent.join("files"), setup.mount(0).join(&step)).unwrap();
+        fs::remove_file(setup.mount(1).join(&step).join("rank")).unwrap();
+        assert!(!setup.mount(0).join(&step).join("rank").exists(), "{step}");
+    }
+}
+
+#[test]
 fn fsync_makes_the_name_of_an_empty_file_durable() {
     needs::pando();
     let mut setup = SingleServer::start(1);
