@@ -15,9 +15,9 @@ use pando_types::damage::{DELETED_SUFFIX, REPLACED_SUFFIX};
 use super::attempts::{self, Attempt, RANKS, hidden_sibling, split_hidden};
 use super::clock::FileClock;
 use super::coordinated::{is_data, rank_of};
-use super::files::{CheckpointFiles, SNAPSHOTS, if_present, if_visible};
+use super::files::{CheckpointFiles, SNAPSHOTS, if_present, if_visible, parent_of};
 use super::keeping::{SearchClaim, SparedCheckpoints, spare_needed};
-use super::{INDEX_FILE, MARKER_FILE, PruneReport, Staged, order};
+use super::{CheckpointState, INDEX_FILE, MARKER_FILE, PruneReport, Staged, order, state};
 
 /// A published checkpoint.
 #[derive(Debug, Clone)]
@@ -150,7 +150,10 @@ pub(super) fn prune_with_report(files: &dyn CheckpointFiles, directory: &Path, k
     }
     drop(claim);
     let mut unneeded = withdrawn(files, directory, DELETED_SUFFIX)?;
-    unneeded.extend(replaced.into_iter().filter(|(_, time)| keep == 0 || Some(*time) < spared.stored_time));
+    let is_useless = |(path, time): &(PathBuf, SystemTime)| {
+        spared.stored_time.is_some_and(|stored| *time < stored || is_damaged(files, path))
+    };
+    unneeded.extend(replaced.into_iter().filter(|replaced| keep == 0 || is_useless(replaced)));
     for (path, _) in unneeded {
         // The check of a user's permissions visits each directory, so one rank is enough.
         let is_own = deleted.iter().any(|own| hidden_sibling(own, DELETED_SUFFIX).is_ok_and(|own| own == path));
@@ -160,6 +163,29 @@ pub(super) fn prune_with_report(files: &dyn CheckpointFiles, directory: &Path, k
         result = result.and(if_present(remove_marked(files, &path)).map(drop));
     }
     result.map(|()| PruneReport { deleted, kept_for_upload: spared.paths })
+}
+
+fn is_damaged(files: &dyn CheckpointFiles, path: &Path) -> bool {
+    state::of(files, path).is_ok_and(|state| state == CheckpointState::Damaged)
+}
+
+/// After a step was saved again: the lost data of its old version would fail a flush of the run.
+pub(super) fn remove_damaged_predecessors(files: &dyn CheckpointFiles, path: &Path) -> io::Result<()> {
+    let directory = parent_of(path);
+    if !files.has_lost_files(directory)? {
+        return Ok(());
+    }
+    for (hidden, _) in withdrawn(files, directory, REPLACED_SUFFIX)? {
+        if hidden == replaced_path(path, files.status(&hidden)?.inode)? && is_damaged(files, &hidden) {
+            remove_marked(files, &hidden)?;
+        }
+    }
+    Ok(())
+}
+
+/// The inode keeps the hidden versions of one step apart.
+pub(super) fn replaced_path(path: &Path, inode: u64) -> io::Result<PathBuf> {
+    hidden_sibling(path, &format!("{inode}.{REPLACED_SUFFIX}"))
 }
 
 /// The hidden checkpoints with this suffix, each with the time of its publication.

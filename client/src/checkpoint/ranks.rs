@@ -13,7 +13,7 @@ use std::time::SystemTime;
 use super::attempts::{self, Attempt, BEGUN, FILES, RANKS, hidden_sibling};
 use super::clock::FileClock;
 use super::files::{CheckpointFiles, if_present, is_created, parent_of};
-use super::{MARKER_FILE, Progress, refused, resuming};
+use super::{MARKER_FILE, Progress, listing, refused, resuming};
 
 /// The directory with a file for each rank that has joined the attempt.
 const JOINED: &str = "joined";
@@ -199,6 +199,8 @@ fn report(
         attempts::write_marker(files, &own.directory, ranks)?;
         files.sync_directory(&own.directory)?;
         files.rename(&own.directory, path)?;
+        // `prune` deletes what is left.
+        listing::remove_damaged_predecessors(files, path).ok();
         Ok(Progress::Published)
     });
     // Two ranks may both see that all are done. The slower one fails, and finds their files here.

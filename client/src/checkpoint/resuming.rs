@@ -3,10 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use pando_types::damage::REPLACED_SUFFIX;
-
-use super::attempts::hidden_sibling;
-use super::files::{CheckpointFiles, if_present, if_visible};
+use super::files::{CheckpointFiles, if_present, if_visible, parent_of};
 use super::listing::{self, ListedCheckpoint};
 use super::{CheckpointState, state};
 
@@ -57,17 +54,30 @@ pub fn order(files: &dyn CheckpointFiles, directory: &Path) -> io::Result<Resume
     Ok(order)
 }
 
-/// Hides a checkpoint that a job has had to pass over. `prune` deletes it once a later one is
-/// stored. Returns whether its name is free; other ranks do the same at the same time.
+/// Hides a checkpoint that a job has had to pass over, and the newer ones: if their uploads ended
+/// later, they would block the job's next steps. Returns whether the name is free; other ranks do
+/// the same at the same time.
 pub(super) fn set_aside_if_unreadable(files: &dyn CheckpointFiles, path: &Path) -> io::Result<bool> {
+    if hidden_name(files, path)?.is_some() {
+        let unreadable = order(files, parent_of(path))?.unreadable;
+        let own = unreadable.iter().position(|(other, _)| other.file_name() == path.file_name());
+        for (checkpoint, _) in &unreadable[..own.map_or(0, |at| at + 1)] {
+            if let Some(hidden) = hidden_name(files, checkpoint)? {
+                if_present(files.rename(checkpoint, &hidden))?;
+            }
+        }
+    }
+    Ok(!files.exists(path)?)
+}
+
+/// `None` unless the path is a checkpoint that may be hidden.
+fn hidden_name(files: &dyn CheckpointFiles, path: &Path) -> io::Result<Option<PathBuf>> {
     if let Some(status) = if_present(files.link_status(path))?.filter(|status| status.is_directory)
         && let Some(checkpoint) = ListedCheckpoint::at(files, path.to_owned())?
         && checkpoint.is_marked()
         && !checkpoint.is_protected(files)?
-        && if_visible(state::obstacle(files, path))?.flatten().is_some()
     {
-        // With the inode in the name, a late rank cannot hide the successor too.
-        if_present(files.rename(path, &hidden_sibling(path, &format!("{}.{REPLACED_SUFFIX}", status.inode))?))?;
+        return listing::replaced_path(path, status.inode).map(Some);
     }
-    Ok(!files.exists(path)?)
+    Ok(None)
 }

@@ -52,19 +52,41 @@ fn damaged_checkpoint_takes_no_place_of_a_whole_one() {
 }
 
 #[test]
-fn damaged_step_is_saved_again_and_is_deleted_only_after_that() {
+fn damaged_step_is_saved_again_and_is_deleted_only_beside_a_stored_one() {
     let run = tempfile::tempdir().unwrap();
     let has_replaced = || {
         prune(run.path(), 5).unwrap();
         fs::read_dir(run.path()).unwrap().any(|entry| entry.unwrap().path().extension() == Some("replaced".as_ref()))
     };
-    save(run.path(), 1);
     let path = save(run.path(), 2);
     damage(&path);
     begin(&path, None).unwrap();
-    assert_eq!(list(run.path()).unwrap().0.len(), 1);
+    assert_eq!(list(run.path()).unwrap().0.len(), 0);
     assert!(has_replaced());
     save(run.path(), 2);
     assert_eq!(resume_order(run.path()).unwrap().candidates[0], path);
     assert!(!has_replaced());
+}
+
+#[test]
+fn prune_frees_the_room_of_a_damaged_step_for_its_next_save() {
+    let run = tempfile::tempdir().unwrap();
+    let steps = [1, 2].map(|step| save(run.path(), step));
+    damage(&steps[1]);
+    begin(&steps[1], None).unwrap();
+    discard(run.path()).unwrap();
+    prune(run.path(), 1).unwrap();
+    let left = fs::read_dir(run.path()).unwrap().map(|entry| entry.unwrap().path());
+    assert_eq!(Vec::from_iter(left), steps[..1]);
+}
+
+#[test]
+fn step_that_is_saved_again_leaves_no_newer_one_behind() {
+    let run = tempfile::tempdir().unwrap();
+    let steps = [1, 2, 3].map(|step| save(run.path(), step));
+    damage(&steps[1]);
+    assert!(begin(&steps[1], None).is_err(), "a job resumes after it");
+    damage(&steps[2]);
+    begin(&steps[1], None).unwrap();
+    assert_eq!(steps.map(|step| step.exists()), [true, false, false]);
 }

@@ -67,6 +67,7 @@ def test_job_resumes_before_a_damaged_step_and_saves_it_again(mount, other):
     assert harness.run("checkpoint", "list", other, "-z") == f"{other}/1\0"
 
     save("2")
+    harness.run("flush", other)
     harness.run("checkpoint", "prune", other, "--keep", "1")
     assert os.listdir(other) == ["2"]
     (other / "2/rank").unlink()
