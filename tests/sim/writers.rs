@@ -129,6 +129,8 @@ fn acknowledged_data_appears_once_after_hours_of_silence() {
 #[test]
 fn no_machine_publishes_the_damaged_file_of_another() {
     run_seeds("writers/other_publisher", 5);
+    // The store fails after an early close.
+    Run { scenario: "writers/other_publisher".into(), seed: 46 }.run_in_child();
 }
 
 #[test]

@@ -120,9 +120,6 @@ impl Files {
             let mut pause = RETRY_PAUSE_MIN;
             while let Some(files) = files.upgrade() {
                 let is_done = files.table.is_orphan(inode) || files.commit_batched(&file).await.is_ok();
-                if !is_done {
-                    files.report_before_error(&file, true).await;
-                }
                 match files.table.finish_close(inode, file.with(|state| state.is_lost())) {
                     Some(AfterClose::Orphan) => return files.orphans.release(inode),
                     Some(_) => return,
@@ -264,7 +261,6 @@ impl Files {
         let (files, file) = (self.clone(), file.clone());
         // If the caller is cancelled, the commit must still finish, and hold the lock until then.
         detached(self.workers.supervisor(), "commit", async move {
-            let _commit_lock = commit_lock;
             let (mut attempt, append_deadline) = (0, Instant::now() + APPEND_TIME_MAX);
             let (mut releases, mut refusal) = (Some(files.orphan_releases()), Ok(()));
             while attempt < ATTEMPTS_MAX {
@@ -294,7 +290,11 @@ impl Files {
                     Err(Errno::EDQUOT) => {
                         refusal = refusal.and(Box::pin(files.after_refusal(&file, releases.take())).await);
                     }
-                    _ => return refusal.and(done),
+                    Err(_) => {
+                        files.report_early_close(&file, commit_lock);
+                        return refusal.and(done);
+                    }
+                    Ok(()) => return refusal,
                 }
                 attempt += 1;
             }

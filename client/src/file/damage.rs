@@ -10,6 +10,7 @@ use std::time::Duration;
 use futures::stream::{self, StreamExt};
 use pando_tasks::Worker;
 use pando_types::{Errno, ErrorKind, FsError, InodeId, RangeSet, SegmentId};
+use tokio::sync::OwnedMutexGuard;
 
 use crate::file::Files;
 use crate::file::losses::{Loss, LossEvent, lost_bytes};
@@ -76,14 +77,32 @@ impl Files {
         let file = file.clone();
         let reporting = self.workers.supervisor().spawn("loss-report", async move {
             files.report_loss(file.inode).await?;
-            // No commit may come between the choice of the byte and its record.
-            let commit_lock = file.committing.try_lock().ok().filter(|_| is_closing);
-            if let Some(byte) = commit_lock.as_ref().and_then(|_| file.with(|state| state.first_unsaved_byte())) {
-                files.overlay(&files.metadata.record_damage(file.inode, vec![byte]).await?);
+            match file.committing.clone().try_lock_owned() {
+                Ok(commit_lock) if is_closing => files.report_unsaved_byte(file, commit_lock).await,
+                _ => Ok(()),
             }
-            Ok::<(), FsError>(())
         });
         tokio::time::timeout(REPORT_WAIT_MAX, reporting).await.ok();
+    }
+
+    /// After a failed commit: a file whose `close` has returned is damaged until it is saved,
+    /// because a recall of its delegation does not wait for that.
+    pub(super) fn report_early_close(self: &Arc<Self>, file: &Arc<OpenFile>, commit_lock: OwnedMutexGuard<()>) {
+        if self.metadata.records_damage() && file.with(|state| state.is_closed_early) {
+            self.workers.supervisor().spawn("loss-report", self.clone().report_unsaved_byte(file.clone(), commit_lock));
+        }
+    }
+
+    /// No commit may come between the choice of the byte and its record.
+    async fn report_unsaved_byte(
+        self: Arc<Self>,
+        file: Arc<OpenFile>,
+        _commit_lock: OwnedMutexGuard<()>,
+    ) -> Result<(), FsError> {
+        if let Some(byte) = file.with(|state| state.first_unsaved_byte()) {
+            self.overlay(&self.metadata.record_damage(file.inode, vec![byte]).await?);
+        }
+        Ok(())
     }
 
     /// Whether the file's shard has it recorded as damaged.
