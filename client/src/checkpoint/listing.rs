@@ -149,12 +149,10 @@ pub(super) fn prune_with_report(files: &dyn CheckpointFiles, directory: &Path, k
         }
     }
     drop(claim);
-    let mut unneeded = withdrawn(files, directory, DELETED_SUFFIX)?;
-    let is_useless = |(path, time): &(PathBuf, SystemTime)| {
-        spared.stored_time.is_some_and(|stored| *time < stored || is_damaged(files, path))
-    };
-    unneeded.extend(replaced.into_iter().filter(|replaced| keep == 0 || is_useless(replaced)));
-    for (path, _) in unneeded {
+    let unneeded = withdrawn(files, directory, DELETED_SUFFIX)?;
+    let useless = useless_among(files, replaced, keep, &spared);
+    deleted.extend(useless.iter().cloned());
+    for path in unneeded.into_iter().map(|(path, _)| path).chain(useless) {
         // The check of a user's permissions visits each directory, so one rank is enough.
         let is_own = deleted.iter().any(|own| hidden_sibling(own, DELETED_SUFFIX).is_ok_and(|own| own == path));
         if !is_own && files.has_many_directories(&path) && files.wait_until_gone(&path)? {
@@ -165,18 +163,31 @@ pub(super) fn prune_with_report(files: &dyn CheckpointFiles, directory: &Path, k
     result.map(|()| PruneReport { deleted, kept_for_upload: spared.paths })
 }
 
+/// The replaced checkpoints from which no job will resume.
+fn useless_among(
+    files: &dyn CheckpointFiles,
+    mut replaced: Vec<(PathBuf, SystemTime)>,
+    keep: usize,
+    spared: &SparedCheckpoints,
+) -> Vec<PathBuf> {
+    replaced.retain(|(path, time)| {
+        keep == 0 || spared.stored_time.is_some_and(|stored| *time < stored || is_damaged(files, path))
+    });
+    replaced.into_iter().map(|(path, _)| path).collect()
+}
+
 fn is_damaged(files: &dyn CheckpointFiles, path: &Path) -> bool {
     state::of(files, path).is_ok_and(|state| state == CheckpointState::Damaged)
 }
 
-/// After a step was saved again: the lost data of its old version would fail a flush of the run.
+/// After a step was saved again: the lost data of hidden steps would fail a flush of the run.
 pub(super) fn remove_damaged_predecessors(files: &dyn CheckpointFiles, path: &Path) -> io::Result<()> {
     let directory = parent_of(path);
     if !files.has_lost_files(directory)? {
         return Ok(());
     }
     for (hidden, _) in withdrawn(files, directory, REPLACED_SUFFIX)? {
-        if hidden == replaced_path(path, files.status(&hidden)?.inode)? && is_damaged(files, &hidden) {
+        if files.has_lost_files(&hidden)? && is_damaged(files, &hidden) {
             remove_marked(files, &hidden)?;
         }
     }
@@ -239,13 +250,15 @@ fn has_lost_its_name(files: &dyn CheckpointFiles, staged: &Staged) -> io::Result
 pub(super) fn prunable(files: &dyn CheckpointFiles, directory: &Path, keep: usize) -> io::Result<PruneReport> {
     let (published, staged) = list(files, directory)?;
     let (run, mut old) = all_but_latest(files, directory, published, keep)?;
-    let mut kept_for_upload = Vec::new();
-    if keep > 0 && !old.is_empty() {
-        kept_for_upload = spare_needed(files, &run, &mut old)?.paths;
+    let replaced = withdrawn(files, directory, REPLACED_SUFFIX)?;
+    let mut spared = SparedCheckpoints::default();
+    if keep > 0 && !(old.is_empty() && replaced.is_empty()) {
+        spared = spare_needed(files, &run, &mut old)?;
     }
+    let useless = useless_among(files, replaced, keep, &spared);
     let latest_old_start = old.iter().find_map(|checkpoint| checkpoint.start(files));
     let deleted = without_new_saves(old, &staged, latest_old_start).into_iter().map(|checkpoint| checkpoint.path);
-    Ok(PruneReport { deleted: deleted.collect(), kept_for_upload })
+    Ok(PruneReport { deleted: deleted.chain(useless).collect(), kept_for_upload: spared.paths })
 }
 
 /// Returns all checkpoints that count, and the old ones. Lists have the latest first.

@@ -75,7 +75,9 @@ fn prune_frees_the_room_of_a_damaged_step_for_its_next_save() {
     damage(&steps[1]);
     begin(&steps[1], None).unwrap();
     discard(run.path()).unwrap();
-    prune(run.path(), 1).unwrap();
+    let announced = super::prunable(run.path(), 1).unwrap();
+    assert_eq!(announced.len(), 1);
+    assert_eq!(prune(run.path(), 1).unwrap(), announced);
     let left = fs::read_dir(run.path()).unwrap().map(|entry| entry.unwrap().path());
     assert_eq!(Vec::from_iter(left), steps[..1]);
 }
