@@ -118,6 +118,10 @@ fn outages_neither_lose_nor_repeat_a_write() {
 #[test]
 fn acknowledged_data_appears_once_through_crashes_and_full_quotas() {
     run_seeds("writers/all", 6);
+}
+
+#[test]
+fn acknowledged_data_appears_once_in_a_cache_group() {
     run_seeds("writers/group", 3);
 }
 
@@ -141,6 +145,10 @@ fn abandoned_uploads_are_collected_while_their_mounts_run() {
 #[test]
 fn job_resumes_from_a_whole_checkpoint_after_staging_disks_are_lost() {
     run_seeds("writers/checkpoints", 6);
+}
+
+#[test]
+fn job_resumes_from_a_whole_checkpoint_after_partners_are_lost() {
     run_seeds("writers/group_checkpoints", 4);
 }
 
