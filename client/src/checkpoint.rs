@@ -23,6 +23,8 @@ use pando_types::limits::SETTINGS_FILE_BYTES_MAX;
 
 use crate::unnoted;
 use attempts::Attempt;
+#[doc(hidden)]
+pub use attempts::INNER_ATTEMPTS;
 pub use manifest::ChangedFile;
 use mounted::MountedFiles;
 pub use resuming::ResumeOrder;

@@ -25,7 +25,7 @@ pub(super) const FILES: &str = "files";
 /// The directory with a file for each rank that is done.
 pub(super) const RANKS: &str = "ranks";
 /// The directory that holds the attempts inside a checkpoint's own directory.
-pub(super) const INNER_ATTEMPTS: &str = ".pando-attempts";
+pub const INNER_ATTEMPTS: &str = ".pando-attempts";
 /// The name that the files of an attempt have while they are deleted.
 const DISCARDED: &str = "discarded";
 /// The file that forbids publishing an attempt whose files are deleted in place.

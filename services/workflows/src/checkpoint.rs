@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::SystemTime;
 
 use pando_client::checkpoint::{
-    self, ChangedFile, Checkpoint, MARKER_FILE, Progress, PruneReport, ResumeOrder, Staged,
+    self, ChangedFile, Checkpoint, INNER_ATTEMPTS, MARKER_FILE, Progress, PruneReport, ResumeOrder, Staged,
 };
 
 use crate::attributes;
@@ -58,7 +58,10 @@ pub fn verify(path: &Path, on_event: OnWalkEvent) -> Result<FileCounts> {
     let changed = checkpoint::changed_files(path).context("read", path)?;
     let changed: BTreeMap<&Path, &ChangedFile> = changed.iter().map(|file| (file.path.as_path(), file)).collect();
     let has_damage = attributes::damaged_count(path).context("read", path)? > 0;
-    let search = |visit: VisitPath| search_job_files(path, &mut |file| changed.contains_key(&*file) || visit(file));
+    // An unfinished save to the same path is no part of the checkpoint.
+    let attempts = path.join(INNER_ATTEMPTS);
+    let is_skipped = |file: &Path| changed.contains_key(file) || file.starts_with(&attempts);
+    let search = |visit: VisitPath| search_job_files(path, &mut |file| is_skipped(&file) || visit(file));
     let check = |worker: &mut WalkWorker, file: &Path| {
         if has_damage {
             attributes::refuse_damaged(file)?;

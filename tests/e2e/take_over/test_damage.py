@@ -72,3 +72,12 @@ def test_job_resumes_before_a_damaged_step_and_saves_it_again(mount, other):
     assert os.listdir(other) == ["2"]
     (other / "2/rank").unlink()
     assert "can be read" in harness.attempt("checkpoint", "latest", other).stderr
+
+
+def test_unfinished_save_to_the_same_path_does_not_fail_verify(mount, other):
+    Path(harness.run("checkpoint", "begin", other / "last").strip(), "rank").write_text("weights")
+    harness.run("checkpoint", "done", other / "last")
+    attempt = mount.point / "last/.pando-attempts/1"
+    attempt.mkdir(parents=True)
+    damage(mount, attempt / "rank")
+    assert "1 file is intact" in harness.run("checkpoint", "verify", other / "last")
