@@ -64,6 +64,12 @@ def damage(folder):
             file.write(bytes(16))
 
 
+def pages_reclaimed_early():
+    """Rises if the kernel takes lazily freed pages although no memory is short, as DAMON does."""
+    counters = dict(line.split() for line in Path("/proc/vmstat").read_text().splitlines())
+    return int(counters["pglazyfreed"]) - int(counters["pgsteal_direct"])
+
+
 @contextmanager
 def memory_limit(limit_bytes):
     """Yields the words that run a command in a new control group, or None if there is none."""

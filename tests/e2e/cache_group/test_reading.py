@@ -13,7 +13,16 @@ from integrations.gateway.serving import boto, new_key, start_gateway
 from integrations.virtio.device import device
 from integrations.virtio.driver import Driver
 
-from .rig import GROUP, MIB, damage, memory_limit, metric, read, wait_for_members
+from .rig import (
+    GROUP,
+    MIB,
+    damage,
+    memory_limit,
+    metric,
+    pages_reclaimed_early,
+    read,
+    wait_for_members,
+)
 
 
 def test_eight_mounts_fetch_a_model_once_from_a_slow_store(rig):
@@ -114,8 +123,11 @@ def test_job_takes_the_memory_back_and_reads_go_on(rig):
         with harness.Process([*limited, *command], rig.folder / "cache.log") as member:
             member.start()
             reader = rig.member("reader", "--cache-take-only", "--memory-max", "64M")
+            reclaimed = pages_reclaimed_early()
             rig.epoch(reader, files)
-            assert rig.epoch(reader, files) == 0
+            fetched_mib = rig.epoch(reader, files)
+            # Each such page can cost a piece of 4 MiB. Most machines reclaim none.
+            assert fetched_mib <= 4 * max(0, pages_reclaimed_early() - reclaimed)
             subprocess.run([*limited, sys.executable, "-c", f"b'x' * {352 * MIB}"], check=True)
             assert rig.epoch(reader, files) > 128
             member.check_alive()
