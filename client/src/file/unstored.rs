@@ -48,7 +48,8 @@ impl Files {
 
     /// See [`crate::Client::unstored`].
     pub(crate) async fn unstored(&self, inode: InodeId) -> Result<Unstored, FsError> {
-        let (mut sum, mut at) = (Unstored::default(), 0);
+        let mut sum = Unstored::default();
+        let mut at = 0;
         loop {
             let page = self.metadata.content(inode, at).await?;
             let mut segments = HashMap::<SegmentId, u64>::new();

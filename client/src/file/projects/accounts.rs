@@ -49,7 +49,8 @@ pub(super) struct KnownRoom {
 
 impl Default for ProjectAccounts {
     fn default() -> ProjectAccounts {
-        let (directories, epoch) = (Recent::new(DIRECTORIES_MAX), AtomicU64::new(0));
+        let directories = Recent::new(DIRECTORIES_MAX);
+        let epoch = AtomicU64::new(0);
         ProjectAccounts { directories, epoch, accounts: Mutex::default() }
     }
 }
