@@ -114,6 +114,17 @@ def test_verify_reads_the_store_and_a_hit_is_free_of_the_read_limit(rig):
     assert sum(waits) < 10
 
 
+def second_epoch(rig, reader, files):
+    """Returns the MiB fetched. Measures again only if the kernel has reclaimed pages early."""
+    for _ in range(40):
+        reclaimed = pages_reclaimed_early()
+        rig.epoch(reader, files)
+        fetched_mib = rig.epoch(reader, files)
+        if fetched_mib == 0 or pages_reclaimed_early() <= reclaimed:
+            break
+    return fetched_mib
+
+
 def test_job_takes_the_memory_back_and_reads_go_on(rig):
     files = rig.fill(1, 256 * MIB)
     with memory_limit(448 * MIB) as limited:
@@ -123,11 +134,7 @@ def test_job_takes_the_memory_back_and_reads_go_on(rig):
         with harness.Process([*limited, *command], rig.folder / "cache.log") as member:
             member.start()
             reader = rig.member("reader", "--cache-take-only", "--memory-max", "64M")
-            reclaimed = pages_reclaimed_early()
-            rig.epoch(reader, files)
-            fetched_mib = rig.epoch(reader, files)
-            # Each such page can cost a piece of 4 MiB. Most machines reclaim none.
-            assert fetched_mib <= 4 * max(0, pages_reclaimed_early() - reclaimed)
+            assert second_epoch(rig, reader, files) == 0
             subprocess.run([*limited, sys.executable, "-c", f"b'x' * {352 * MIB}"], check=True)
             assert rig.epoch(reader, files) > 128
             member.check_alive()
