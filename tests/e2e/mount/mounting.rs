@@ -179,13 +179,25 @@ fn process_of_an_old_copy_does_not_unmount_its_successor() {
 fn umount_waits_for_the_right_process_in_another_pid_namespace() {
     script(
         r#"
-        unshare --pid --fork pando up --data data first > said &
-        eventually grep ready said
-        server=$(grep -l "^PPid:.$!$" /proc/[0-9]*/status || true)
-        kill -STOP "${server//[^0-9]}"
+        child_of() { grep -l "^PPid:.$1$" /proc/[0-9]*/status | tr -cd 0-9; }
+        start() {
+            unshare --pid --fork pando up --data data first > $1.said &
+            eventually grep ready $1.said
+            keeper=$(child_of $!); worker=$(child_of $keeper)
+        }
+        start worker
+        kill -STOP $worker
         fails pando umount first --force --timeout 1
-        grep "but process ${server//[^0-9]} " said
-        kill -CONT "${server//[^0-9]}"; wait $!
+        grep "but process $worker " said
+        kill -CONT $worker; wait $!
+
+        # The worker has ended before, so the keeper is the only process to wait for.
+        start keeper
+        kill -STOP $keeper; eventually grep '^State:.T' /proc/$keeper/status
+        kill -KILL $worker; eventually grep '^Threads:.1$' /proc/$worker/status
+        eventually grep '^State:.Z' /proc/$worker/status
+        fails pando umount first --force --timeout 1
+        grep "but process $keeper " said
         "#,
     );
 }
