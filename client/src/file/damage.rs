@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use futures::stream::{self, StreamExt};
 use pando_tasks::Worker;
+use pando_types::attr::FIRST_VERSION;
+use pando_types::command::DamageChange;
 use pando_types::{Errno, ErrorKind, FsError, InodeId, RangeSet, SegmentId};
-use tokio::sync::OwnedMutexGuard;
 
 use crate::file::Files;
 use crate::file::losses::{Loss, LossEvent, lost_bytes};
@@ -116,7 +117,7 @@ impl Files {
             return Ok(true);
         }
         let is_possible =
-            file.with(|state| state.size() == size && state.version() > 0 && state.pending_cut().is_none());
+            file.with(|state| state.size() == size && state.version() > FIRST_VERSION && state.pending_cut().is_none());
         Ok(is_possible && Box::pin(self.is_damaged(file.inode)).await?)
     }
 

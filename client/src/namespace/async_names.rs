@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use pando_metaclient::Renamed;
+use pando_types::attr::FIRST_VERSION;
 use pando_types::command::{Rename, RenameMode};
 use pando_types::{FeatureLevel, FileKind, FileName, InodeId};
 
@@ -90,7 +91,7 @@ impl Namespace {
         }
         // Checkpoints are published by a rename, so one of a file with bytes must be durable. An
         // empty file with a later version may be damaged, which only its shard knows.
-        if kind == FileKind::File && !self.getattr(inode).await.is_ok_and(|attr| attr.size == 0 && attr.version == 0) {
+        if kind == FileKind::File && self.getattr(inode).await.ok()?.version != FIRST_VERSION {
             return None;
         }
         let is_done = self.change_locally(&delegation, inode, || delegation.rename(rename, inode)).await;

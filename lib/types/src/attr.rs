@@ -67,6 +67,8 @@ pub const MODE_BITS: u32 = 0o7777;
 pub const MODE_SETUID: u32 = 0o4000;
 /// Set-group-id bit.
 pub const MODE_SETGID: u32 = 0o2000;
+/// The content version of a new inode. A file that still has it is empty, and is not damaged.
+pub const FIRST_VERSION: u64 = 1;
 
 /// The fields of `stat`, and the content version.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]

@@ -73,6 +73,8 @@ fn durable_call_of_one_caller_is_one_request_and_wakes_few_threads() {
 
     let synced = cost(&setup, |number| {
         let mut file = File::create(path("old", number)).unwrap();
+        // Many libraries empty a new file once more.
+        file.set_len(0).unwrap();
         file.write_all(&[7; 4096]).unwrap();
         file.sync_all().unwrap();
     });
@@ -88,6 +90,20 @@ fn durable_call_of_one_caller_is_one_request_and_wakes_few_threads() {
     // One for each trip through FUSE, of which older kernels make three, and one for the answer.
     assert!(renamed.mount_wake_ups < 4.5, "{renamed:?}");
     assert!(unlinked.mount_wake_ups < 4.5, "{unlinked:?}");
+}
+
+#[test]
+fn renames_of_new_empty_files_share_requests_with_async_names() {
+    needs::pando();
+    let mut setup = SingleServer::start_in_memory(0);
+    setup.add_mount(&["--async-names"]);
+    let directory = new_directory(&setup);
+    let path = |prefix: &str, number: usize| directory.join(format!("{prefix}{number}"));
+    (0..ROUNDS * CALLS).for_each(|number| drop(File::create(path("old", number)).unwrap()));
+
+    let renamed = cost(&setup, |number| fs::rename(path("old", number), path("new", number)).unwrap());
+
+    assert!(renamed.requests < 0.8, "{renamed:?}");
 }
 
 #[test]

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
+use pando_types::attr::FIRST_VERSION;
 use pando_types::command::{CommitContent, FileCommit};
 use pando_types::damage::LOST_RANGES_MAX;
 use pando_types::limits::{EXTENTS_PER_COMMIT_MAX, PACKED_FILE_BYTES_MAX};
@@ -217,7 +218,7 @@ impl FileState {
                 let base = (pending.cut != Some(0)).then_some(self.attr.version);
                 // The content repeats old bytes, so only these ranges may end the file's damage.
                 let mut punch = Vec::new();
-                if base > Some(0) {
+                if base > Some(FIRST_VERSION) {
                     let mut replaced = self.written_ranges();
                     replaced.merge(&pending.punched);
                     punch.extend(replaced.iter().take(LOST_RANGES_MAX).map(range));

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
 
 use ahash::RandomState;
-use pando_types::attr::MODE_BITS;
+use pando_types::attr::{FIRST_VERSION, MODE_BITS};
 use pando_types::command::{AttrChange, Create, NewNode, Rename, SetTime};
 use pando_types::limits::{DIR_ENTRIES_PER_PAGE_MAX, SUBDIRECTORIES_MAX};
 use pando_types::request::{DirectoryEntry, DirectoryPage, ReadDir};
@@ -279,7 +279,7 @@ fn new_attr(create: &Create, inode: InodeId, parent: &Attr, now: Timestamp) -> A
         atime: now,
         mtime: now,
         ctime: now,
-        version: 1,
+        version: FIRST_VERSION,
     }
 }
 

@@ -10,7 +10,7 @@
 //! map, or the cut up to which a fragment has received names.
 //! Invariant: `allocated` is the sum of the bytes of extents and inline data.
 
-use pando_types::attr::MODE_BITS;
+use pando_types::attr::{FIRST_VERSION, MODE_BITS};
 use pando_types::fragments::{Cut, Fragments};
 use pando_types::project::Amount;
 use pando_types::{
@@ -120,7 +120,7 @@ impl Head {
             atime: now,
             mtime: now,
             ctime: now,
-            version: 1,
+            version: FIRST_VERSION,
             parent: InodeId(0),
             birth,
             project: ProjectId::NONE,

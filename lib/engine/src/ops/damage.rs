@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 
+use pando_types::attr::FIRST_VERSION;
 use pando_types::command::{CommitContent, DamageChange, DamageMark, FileCommit};
 use pando_types::damage::LOST_RANGES_MAX;
 use pando_types::limits::EXTENTS_PER_COMMIT_MAX;
@@ -58,8 +59,8 @@ fn record_dropped<V: View>(txn: &mut Txn<'_, V>, id: InodeId, ranges: &[FileRang
     damage.dropped.merge(&dropped);
     store(txn, id, damage)?;
     let head = &mut txn.inode_mut(id)?.head;
-    // So a client knows without a request that a file of version 0 has no dropped data.
-    head.version = head.version.max(1);
+    // So a client knows without a request that a new file has no dropped data.
+    head.version = head.version.max(FIRST_VERSION + 1);
     Ok(Reply::Inode(head.attr(id)))
 }
 
