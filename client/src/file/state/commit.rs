@@ -175,10 +175,11 @@ impl FileState {
         if pending.is_empty() && pieces.is_empty() {
             return None;
         }
-        debug_assert!(!self.is_lost() || pieces.is_empty(), "a file that has lost bytes commits none");
-        debug_assert!(pieces.is_sorted_by(|a, b| a.offset + a.length <= b.offset), "pieces do not overlap");
+        assert!(!self.is_lost() || pieces.is_empty(), "a file that has lost bytes commits none");
+        assert!(pieces.is_sorted_by(|a, b| a.offset + a.length <= b.offset), "pieces do not overlap");
         pending.content |= !pieces.is_empty();
-        let commit = self.file_commit(&pending, inline);
+        let mut commit = self.file_commit(&pending, inline);
+        commit.base = self.required_version(&pending).or(commit.base);
         self.active = Some(ActiveCommit { pending, sequence, phase: CommitPhase::Prepared });
         Some(PreparedCommit { commit, pieces, blocks, fence: self.fence() })
     }
@@ -278,7 +279,7 @@ impl FileState {
         }
     }
 
-    /// Records that the server has applied the active commit.
+    /// Records that the server has applied the active commit, unless a loss has ended it.
     pub(crate) fn apply_commit(&mut self, attr: Attr, content: &CommitContent) {
         let Some(active) = self.active.take() else { return };
         // A commit that only sets the size may leave the version unchanged. A newer version then

@@ -150,7 +150,7 @@ impl FileState {
 
     /// Continues the changes of a predecessor.
     pub(crate) fn inherit(&mut self, stored: StoredChanges, claims: &mut BTreeMap<SegmentId, SegmentClaim>) {
-        debug_assert!(self.is_clean() && self.attr == stored.attr, "the state was just made from these attributes");
+        assert!(self.is_clean() && self.attr == stored.attr, "the state was just made from these attributes");
         let mut blocks = BTreeMap::new();
         for StoredPiece { offset, length, at, sequence, location } in stored.pieces {
             let block = blocks
