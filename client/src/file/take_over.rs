@@ -26,6 +26,7 @@ use crate::file::receipt::{CommitReceipt, FileFate};
 use crate::file::state::phase::Fencing;
 use crate::file::state::sealed::BlockStatus;
 use crate::file::state::uncommitted::{SavedReceipt, UncommittedKind, UncommittedSummary};
+use crate::file::write::upload::UploadFailure;
 
 /// The files that are opened again at once, well below a connection's limit of requests.
 const REOPENS_PARALLEL_MAX: usize = 128;
@@ -235,11 +236,8 @@ impl Files {
             state.sealed_blocks()
         });
         for block in &blocks {
-            // The failure of a repeated upload is not reported to the program, which has not asked
-            // for this one. Its own commit tries again.
-            block.advance(&[BlockStatus::Idle], BlockStatus::Failed);
+            self.start_upload(file, block.clone(), UploadFailure::Unreported);
         }
-        self.store_blocks(file, blocks.clone());
         for block in &blocks {
             if block.wait_for_upload().await != BlockStatus::Stored {
                 let path = self.metadata.path(file.inode);

@@ -11,7 +11,7 @@ mod copy_imported;
 mod fallocate;
 mod quota;
 mod set_attr;
-mod upload;
+pub(super) mod upload;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -24,23 +24,41 @@ use crate::memory::budget::Purpose;
 /// How often a block that waits for its upload checks whether memory is short.
 const SPILL_INTERVAL: Duration = Duration::from_millis(50);
 
+/// What follows the failed upload of a block. The next commit tries again in both cases.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum UploadFailure {
+    /// The handles report the block's first failure.
+    Reported,
+    /// No program has asked for this upload.
+    Unreported,
+}
+
 impl Files {
     /// Uploads each block as a segment of its own, in the background.
     pub(crate) fn store_blocks(self: &Arc<Self>, file: &Arc<OpenFile>, blocks: Vec<Arc<SealedBlock>>) {
-        for block in blocks {
-            let failed_before = block.status() == BlockStatus::Failed;
-            if block.advance(&[BlockStatus::Idle, BlockStatus::Failed], BlockStatus::Storing) {
-                let (files, file) = (self.clone(), file.clone());
-                self.workers.supervisor().spawn("upload", async move {
-                    if let Err(error) = files.store_block(&file, &block).await {
-                        if !failed_before {
-                            files.failed(&file, &error);
-                        }
-                        block.advance(&[BlockStatus::Storing], BlockStatus::Failed);
-                    }
-                });
-            }
+        blocks.into_iter().for_each(|block| self.start_upload(file, block, UploadFailure::Reported));
+    }
+
+    pub(crate) fn start_upload(
+        self: &Arc<Self>,
+        file: &Arc<OpenFile>,
+        block: Arc<SealedBlock>,
+        failure: UploadFailure,
+    ) {
+        let is_reported = failure == UploadFailure::Reported && block.status() != BlockStatus::Failed;
+        if !block.advance(&[BlockStatus::Idle, BlockStatus::Failed], BlockStatus::Storing) {
+            return;
         }
+        let files = self.clone();
+        let file = file.clone();
+        self.workers.supervisor().spawn("upload", async move {
+            if let Err(error) = files.store_block(&file, &block).await {
+                if is_reported {
+                    files.failed(&file, &error);
+                }
+                block.advance(&[BlockStatus::Storing], BlockStatus::Failed);
+            }
+        });
     }
 
     async fn store_block(&self, file: &OpenFile, block: &Arc<SealedBlock>) -> Result<(), FsError> {
