@@ -14,6 +14,7 @@ mod lookahead;
 mod name_hints;
 mod own_changes;
 mod projects;
+mod removals;
 mod use_reports;
 
 use std::future::Future;
@@ -61,6 +62,7 @@ struct SharedNamespace {
     scores: adoption::Scores,
     lookahead: lookahead::Lookahead,
     use_reports: use_reports::UseReports,
+    removals: removals::UnansweredRemovals,
 }
 
 impl Namespace {
@@ -74,6 +76,7 @@ impl Namespace {
             scores: adoption::Scores::new(),
             lookahead: lookahead::Lookahead::new(),
             use_reports: use_reports::UseReports::new(),
+            removals: removals::UnansweredRemovals::default(),
         };
         Namespace { meta, shared: Arc::new(shared) }
     }
@@ -316,7 +319,7 @@ impl Namespace {
             return Ok(Unlinked { inode, held: false });
         }
         self.deliver_for(&[parent]).await;
-        let unlinked = self.meta.unlink(parent, name, unheld).await;
+        let unlinked = self.removal().meta.unlink(parent, name, unheld).await;
         if let Ok(unlinked) = &unlinked {
             self.evict(unlinked.inode);
             self.set_entry(parent, name, None);
@@ -376,7 +379,7 @@ impl Namespace {
         let are_distinct = self.are_distinct(&rename);
         let source = self.evict_named(from.0, &from.1);
         self.evict_named(to.0, &to.1);
-        let renamed = self.meta.rename(rename).await;
+        let renamed = self.removal().meta.rename(rename).await;
         // A rename between two links of one inode succeeds, replaces nothing, and keeps both names.
         let has_moved = renamed.as_ref().is_ok_and(|renamed| are_distinct || renamed.replaced.is_some());
         match source {
@@ -687,6 +690,10 @@ impl Metadata for Namespace {
 
     fn abandon_segments(&self, segments: Vec<SegmentId>) -> BoxFuture<'_, Result<(), FsError>> {
         Box::pin(self.meta.abandon_segments(segments))
+    }
+
+    fn settle_removals<'a>(&'a self, hold: &'a (dyn Fn(InodeId) + Sync)) -> BoxFuture<'a, Result<(), FsError>> {
+        Box::pin(self.shared.removals.settle(&self.meta, hold))
     }
 
     fn takes_logged(&self) -> bool {

@@ -40,6 +40,7 @@ impl Client {
         Box::pin(async move {
             let files = &self.shared.files;
             let inherited_files = files.inherit(handles).await?;
+            self.namespace.inherit_removals()?;
             let locks = self.shared.locks.inherit()?;
             // Write-back may commit a file before all others are open again.
             self.shared.locks.fence_files(&locks);

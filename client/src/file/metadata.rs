@@ -85,6 +85,11 @@ pub(crate) trait Metadata: Send + Sync + 'static {
     }
     /// Reports that these orphans, all of one shard, are closed.
     fn release_orphans(&self, inodes: Vec<InodeId>) -> BoxFuture<'_, Result<(), FsError>>;
+    /// Settles the unlinks and renames that got no answer, and passes on the orphans that they have
+    /// left to this client.
+    fn settle_removals<'a>(&'a self, _hold: &'a (dyn Fn(InodeId) + Sync)) -> BoxFuture<'a, Result<(), FsError>> {
+        Box::pin(async { Ok(()) })
+    }
     /// A new id for a segment that will be committed to this inode's shard.
     fn segment_id(&self, inode: InodeId) -> BoxFuture<'_, Result<SegmentId, FsError>>;
     /// Reports that a session has segments in this staging folder, or that all are stored.

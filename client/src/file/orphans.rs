@@ -56,7 +56,14 @@ pub(super) async fn run(worker: Worker, files: Weak<Files>) {
     loop {
         worker.wait(tokio::time::timeout(RELEASE_INTERVAL, added.notified())).await;
         let Some(files) = files.upgrade() else { return };
-        let any = !files.orphans.lock().is_empty();
-        worker.round(async { if any { files.orphans.flush(&*files.metadata).await } else { Ok(()) } }).await;
+        worker.round(release_closed(&files)).await;
     }
+}
+
+async fn release_closed(files: &Files) -> Result<(), FsError> {
+    let settled = files.metadata.settle_removals(&|inode| files.lost_name(inode, true)).await;
+    if files.orphans.lock().is_empty() {
+        return settled;
+    }
+    settled.and(files.orphans.flush(&*files.metadata).await)
 }

@@ -72,6 +72,7 @@ pub enum StateKind {
     SegmentClaim = 26,
     LostLocks = 27,
     Fencing = 28,
+    UnansweredRemoval = 29,
 }
 
 /// The content of the records of one kind.

@@ -1,4 +1,5 @@
-//! A commit keeps its op id until its shard has said whether it was applied.
+//! A commit keeps its op id until its shard has said whether it was applied. So do the unlinks and
+//! renames of a client with open files.
 //!
 //! Not here: asking the shard (`calls/commits.rs`), and the files of a commit (the crate `client`).
 //!
@@ -103,10 +104,14 @@ impl UnansweredCommits {
         }
     }
 
+    /// From here on only its sender keeps the reply unacknowledged.
+    pub(crate) fn remove(&self, commit: &SentCommit) {
+        assert!(commit.known_fate().is_some(), "a commit stays until its fate is known");
+        self.0.lock().retain(|other| !std::ptr::eq(&**other, commit));
+    }
+
     /// The oldest one in these slots.
     pub(crate) fn find(&self, has_slot: impl Fn(SlotId) -> bool) -> Option<Arc<SentCommit>> {
-        let mut commits = self.0.lock();
-        commits.retain(|commit| commit.known_fate().is_none());
-        commits.iter().find(|commit| has_slot(commit.id.home.slot())).cloned()
+        self.0.lock().iter().find(|commit| has_slot(commit.id.home.slot())).cloned()
     }
 }

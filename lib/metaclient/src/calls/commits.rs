@@ -86,7 +86,9 @@ impl Calls {
                 return Ok(fate);
             }
             let fate = self.cancel(commit.id, deadline).await?;
-            Ok(commit.fate.get_or_init(|| fate))
+            let fate = commit.fate.get_or_init(|| fate);
+            self.connection.unanswered.remove(commit);
+            Ok(fate)
         })
     }
 

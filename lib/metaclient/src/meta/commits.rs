@@ -14,7 +14,7 @@ const BARRIER_INTERVAL: Duration = Duration::from_millis(50);
 
 #[doc(hidden)]
 impl Meta {
-    /// The same handle, for one commit or one delivery with commits.
+    /// The same handle, for one commit, one delivery with commits, one unlink or one rename.
     pub fn committing(&self, terms: CommitTerms) -> Meta {
         Meta { calls: Calls { commit_terms: Some(Arc::new(terms)), ..self.calls.clone() } }
     }
