@@ -161,11 +161,14 @@ impl CheckpointFiles for MountedFiles<'_> {
     }
 
     fn upload_state(&self, directory: &Path) -> io::Result<Option<UploadState>> {
-        Ok(self.attribute(directory, UPLOAD_STATE)?.and_then(|value| UploadState::parse(&value)))
+        Ok(self
+            .attribute(directory, UPLOAD_STATE)
+            .map_err(explain_upload)?
+            .and_then(|value| UploadState::parse(&value)))
     }
 
     fn awaits_upload(&self, path: &Path) -> io::Result<bool> {
-        self.is_nonzero(path, UPLOADING)
+        self.is_nonzero(path, UPLOADING).map_err(explain_upload)
     }
 
     fn set_attribute(&self, path: &Path, name: &str, value: &[u8]) -> io::Result<()> {
@@ -189,6 +192,13 @@ impl CheckpointFiles for MountedFiles<'_> {
     fn check_changeable(&self, directory: &Path) -> io::Result<()> {
         self.call(directory, |path| accessat(CWD, path, Access::WRITE_OK | Access::EXEC_OK, AtFlags::EACCESS))
     }
+}
+
+fn explain_upload(error: io::Error) -> io::Error {
+    if Errno::from_io_error(&error) != Some(Errno::IO) {
+        return error;
+    }
+    io::Error::other("the mount cannot ask the object store or the servers which files are uploaded; see its log")
 }
 
 fn os_error(error: FsError) -> io::Error {

@@ -225,14 +225,15 @@ fn wait_for_end(server: &Process, mount: &Mount, mut users: Vec<Process>, time_m
     Ok(())
 }
 
-/// Stops a serving process that only idle copies keep alive. It stores all data before it exits.
+/// Stops a serving process that only idle copies keep alive. It tries to store all data first.
 fn stop_despite_copies(server: &Process, mount: &Mount) -> anyhow::Result<()> {
     let location = match copies::holders(mount).as_slice() {
-        [] => "a mount namespace that cannot be seen from here".into(),
+        [] => "a process that is exiting, or a mount namespace that cannot be seen from here".into(),
         holders => format!("the mount namespace of {}", processes::list(holders)),
     };
     output::report(&format!(
-        "a copy of {} is left in {location}; stopping process {} once all data is stored, which disconnects the copy",
+        "{} is still held by {location}; stopping process {}, which first tries to store all data, and logs \
+         any that it cannot store",
         mount.point.display(),
         server.pid
     ));
