@@ -6,6 +6,9 @@
 use pando_client::job_names::IS_OWN_PROC;
 use pando_vfs::{PendingSignal, SystemCall, ThreadId, ThreadInspector};
 
+/// The position of `exit_code` among the fields of `/proc/TID/stat` that follow the name.
+const EXIT_CODE_FIELD: usize = 49;
+
 /// Reads `/proc/TID`.
 pub(crate) struct ProcInspector;
 
@@ -34,6 +37,12 @@ impl ThreadInspector for ProcInspector {
 
     fn is_runnable(&self, thread: ThreadId) -> Option<bool> {
         read(thread, "stat")?.rsplit_once(") ").map(|(_, fields)| fields.starts_with('R'))
+    }
+
+    fn exits_with_failure(&self, thread: ThreadId) -> Option<bool> {
+        let stat = read(thread, "stat")?;
+        let code = stat.rsplit_once(") ")?.1.split_whitespace().nth(EXIT_CODE_FIELD)?;
+        Some(code != "0")
     }
 
     fn run_time_ns(&self, thread: ThreadId) -> Option<u64> {

@@ -27,11 +27,11 @@ use pando_metaclient::sent_commit::{CommitId, SentCommit};
 use pando_metaclient::{BootInstant, Meta, Moment, Renamed, Unlinked};
 use pando_tasks::Supervisor;
 use pando_types::caller::User;
-use pando_types::command::{AttrChange, CloneRange, Create, Rename, RenameMode, XattrMode};
+use pando_types::command::{AttrChange, CloneRange, Create, DamageChange, Rename, RenameMode, XattrMode};
 use pando_types::request::{BandwidthGrant, Content, DirectoryPage, LoggedBytes, ReadDir, TakeBandwidth};
 use pando_types::{
-    Attr, Errno, ErrorKind, Extent, FeatureLevel, FileKind, FileName, FileRange, FsError, InodeId, ProjectId,
-    SegmentId, SessionId, ShardId, XattrName,
+    Attr, Errno, ErrorKind, Extent, FeatureLevel, FileKind, FileName, FsError, InodeId, ProjectId, SegmentId,
+    SessionId, ShardId, XattrName,
 };
 
 use crate::file::receipt::{CommitReceipt, FileFate};
@@ -662,10 +662,10 @@ impl Metadata for Namespace {
         self.meta.level() >= FeatureLevel::DAMAGE
     }
 
-    fn record_damage(&self, inode: InodeId, ranges: Vec<FileRange>) -> BoxFuture<'_, Result<Attr, FsError>> {
+    fn record_damage(&self, inode: InodeId, change: DamageChange) -> BoxFuture<'_, Result<Attr, FsError>> {
         Box::pin(async move {
             let _running = self.changes().of_inode(inode);
-            self.change_at_shard(inode, self.meta.record_damage(inode, ranges)).await
+            self.change_at_shard(inode, self.meta.record_damage(inode, change)).await
         })
     }
 

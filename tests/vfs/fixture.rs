@@ -209,6 +209,10 @@ impl KernelNotifier for FakeKernel {
 }
 
 impl ThreadInspector for FakeKernel {
+    fn exits_with_failure(&self, _: ThreadId) -> Option<bool> {
+        None
+    }
+
     fn current(&self) -> ThreadId {
         ThreadId(u32::MAX)
     }

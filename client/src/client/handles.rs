@@ -4,6 +4,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -14,12 +15,15 @@ use pando_types::{Attr, Errno, ErrorKind, FsError, InodeId};
 
 use crate::cache::local::LocalCopy;
 use crate::client::Client;
+use crate::file::Metadata;
 use crate::file::handle::{HandleId, OpenMode, Opened, SeekTo};
 
 /// Bytes that one copy step moves.
 const COPY_STEP_BYTES: u64 = 1 << 20;
 /// The shortest range that is cloned. A clone costs a log entry, so copying less is faster.
 const CLONE_BYTES_MIN: u64 = 1 << 20;
+/// The pause between two attempts of a `close` that waits for its shard.
+const FLUSH_PAUSE: Duration = Duration::from_millis(500);
 
 impl Client {
     /// Opens a regular file. Reads see everything that was committed before the open.
@@ -120,7 +124,47 @@ impl Client {
 
     /// Commits the written bytes, for `close`. Costs nothing for a file that is clean or only read.
     pub async fn flush(&self, handle: HandleId) -> Result<(), FsError> {
-        self.shared.files.flush(handle).await
+        let files = &self.shared.files;
+        let flushed = files.flush(handle).await;
+        if flushed.is_err()
+            && let Ok(inode) = files.inode(handle)
+        {
+            Box::pin(files.report_before_error(inode, true)).await;
+        }
+        flushed
+    }
+
+    /// Like [`Client::flush`], for a program that may ignore the result of `close`. It fails only
+    /// once the file's shard knows that data is missing, so it waits through an outage of that
+    /// shard, or until `is_given_up` returns true.
+    #[doc(hidden)]
+    pub async fn flush_until_reported(
+        &self,
+        inode: InodeId,
+        handle: HandleId,
+        is_given_up: impl Fn() -> bool,
+    ) -> Result<(), FsError> {
+        let files = &self.shared.files;
+        let mut failed_attempts = Some(self.meta().failed_attempts());
+        let mut was_reported = false;
+        loop {
+            let Err(error) = files.flush(handle).await else { return Ok(()) };
+            let is_reported = Box::pin(files.report_before_error(inode, true)).await;
+            // An outage that has just ended may have caused the error, so it needs one more try.
+            let is_lasting = was_reported || failed_attempts.take() == Some(self.meta().failed_attempts());
+            if (is_reported && is_lasting) || !self.namespace.records_damage() {
+                return Err(error);
+            }
+            if is_given_up() || self.meta().is_given_up() {
+                return Err(error);
+            }
+            was_reported = is_reported;
+            if !is_reported {
+                let file = self.namespace.path(inode);
+                tracing::warn!(file, "a close waits for the metadata servers, because this file has unsaved data");
+                Box::pin(tokio::time::sleep(FLUSH_PAUSE)).await;
+            }
+        }
     }
 
     /// Commits the file, whichever handle wrote it, with its name and attributes.

@@ -15,6 +15,7 @@ pub(super) mod packer;
 mod unanswered;
 pub(super) mod writeback;
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -36,6 +37,7 @@ use crate::file::open_file::OpenFile;
 use crate::file::open_handle::FileHandle;
 use crate::file::open_table::AfterClose;
 use crate::file::receipt::{CommitSender, FileFate};
+use crate::file::state::FileState;
 use crate::file::state::commit::{CommitScope, CommitStep, PreparedCommit};
 use crate::file::state::sealed::{BlockStatus, SealedBlock};
 
@@ -46,6 +48,8 @@ const COMMITS_PARALLEL_MAX: usize = 64;
 const RETRY_PAUSE_MIN: Duration = Duration::from_secs(1);
 /// The longest pause between attempts to commit a closed file.
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(60);
+/// After this long a file that was closed early is reported as unsaved. A recall waits for 20 s.
+const EARLY_CLOSE_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// The limit of attempts to commit a small file that other clients change concurrently.
 const ATTEMPTS_MAX: u32 = 64;
@@ -56,20 +60,12 @@ const APPEND_TIME_MAX: Duration = Duration::from_secs(2);
 const APPEND_INTERVAL: Duration = Duration::from_millis(1);
 
 impl Files {
-    /// See [`crate::Client::flush`].
+    /// The caller reports a failure to the shard, with [`Files::report_before_error`].
     pub(crate) async fn flush(self: &Arc<Self>, id: HandleId) -> Result<(), FsError> {
         let handle = self.handle(id)?;
         if !handle.mode.write {
             return Ok(());
         }
-        let flushed = self.flush_writer(&handle).await;
-        if flushed.is_err() {
-            Box::pin(self.report_before_error(&handle.file, true)).await;
-        }
-        flushed
-    }
-
-    async fn flush_writer(self: &Arc<Self>, handle: &FileHandle) -> Result<(), FsError> {
         let file = &handle.file;
         // The last close drops uncommitted bytes, so it tries again: the outage may be over.
         if let Err(error) = handle.report_failure()
@@ -113,13 +109,13 @@ impl Files {
         if !self.table.begin_close(inode) {
             return false;
         }
-        file.with(|state| state.is_closed_early = !state.is_abandoned());
+        file.with(FileState::mark_closed_early);
         let (files, file) = (Arc::downgrade(self), file.clone());
         self.workers.supervisor().spawn("commit-after-close", async move {
             let _permit = permit;
             let mut pause = RETRY_PAUSE_MIN;
             while let Some(files) = files.upgrade() {
-                let is_done = files.table.is_orphan(inode) || files.commit_batched(&file).await.is_ok();
+                let is_done = files.table.is_orphan(inode) || files.commit_closed_file(&file).await.is_ok();
                 match files.table.finish_close(inode, file.with(|state| state.is_lost())) {
                     Some(AfterClose::Orphan) => return files.orphans.release(inode),
                     Some(_) => return,
@@ -135,12 +131,26 @@ impl Files {
         true
     }
 
+    /// A file whose `close` has returned is damaged while its commit fails or hangs, because the
+    /// recall of its delegation does not wait for long.
+    async fn commit_closed_file(self: &Arc<Self>, file: &Arc<OpenFile>) -> Result<(), FsError> {
+        let mut commit = pin!(self.commit_batched(file));
+        let committed = tokio::time::timeout(EARLY_CLOSE_TIME_MAX, &mut commit).await;
+        if !matches!(committed, Ok(Ok(()))) && !file.with(|state| state.is_abandoned()) {
+            Box::pin(self.report_before_error(file.inode, true)).await;
+        }
+        match committed {
+            Ok(result) => result,
+            Err(_) => commit.await,
+        }
+    }
+
     /// Commits every closed file that waits for its background commit. Tries all files, and returns
     /// the first failure. Failed commits are retried later.
     pub(crate) async fn commit_closed(self: &Arc<Self>) -> Result<(), FsError> {
         let committed = self.commit_files(self.table.closing()).await;
         if committed.is_err() {
-            join_all(self.table.closing().iter().map(|file| self.report_before_error(file, true))).await;
+            join_all(self.table.closing().iter().map(|file| self.report_before_error(file.inode, true))).await;
         }
         committed
     }
@@ -150,7 +160,7 @@ impl Files {
         let handle = self.handle(id)?;
         let synced = self.sync_handle(&handle).await;
         if synced.is_err() {
-            Box::pin(self.report_before_error(&handle.file, false)).await;
+            Box::pin(self.report_before_error(handle.file.inode, false)).await;
         }
         synced
     }
@@ -258,57 +268,75 @@ impl Files {
 
     async fn commit_batched(self: &Arc<Self>, file: &Arc<OpenFile>) -> Result<(), FsError> {
         let commit_lock = Wait::SharedCommit.during(file.committing.clone().lock_owned()).await;
-        let (files, file) = (self.clone(), file.clone());
+        let files = self.clone();
+        let file = file.clone();
         // If the caller is cancelled, the commit must still finish, and hold the lock until then.
         detached(self.workers.supervisor(), "commit", async move {
-            let (mut attempt, append_deadline) = (0, Instant::now() + APPEND_TIME_MAX);
-            let (mut releases, mut refusal) = (Some(files.orphan_releases()), Ok(()));
-            while attempt < ATTEMPTS_MAX {
-                let inline_max = files.inline_mover.inline_max(file.inode);
-                files.settle_commit(&file).await?;
-                files.check_fence(&file)?;
-                files.report_loss(file.inode).await.inspect_err(|error| files.server_failed(&file, error))?;
-                if attempt > 0 || file.with(|state| state.inline_lacks_base(inline_max)) {
-                    files.fetch_base(&file).await?;
-                }
-                let done = match file.with(|state| state.next_step(inline_max, Instant::now(), append_deadline))? {
-                    CommitStep::Nothing => Ok(()),
-                    CommitStep::WaitForAppend => {
-                        tokio::time::sleep(APPEND_INTERVAL).await;
-                        continue;
-                    }
-                    CommitStep::Packed(prepared) if file.is_staged.load(Ordering::Relaxed) => {
-                        files.submit(&file, prepared, CommitQueue::Staged).await
-                    }
-                    CommitStep::Packed(prepared) => files.submit(&file, prepared, CommitQueue::Packed).await,
-                    CommitStep::Plain(prepared) => files.submit(&file, prepared, CommitQueue::Plain).await,
-                    CommitStep::Large(blocks, scope) => files.commit_large(&file, blocks, scope).await,
-                };
-                match done.as_ref().map_err(|error| error.errno) {
-                    Err(Errno::EAGAIN) => {}
-                    // After the content is dropped, the next round commits a new owner or mode.
-                    Err(Errno::EDQUOT) => {
-                        refusal = refusal.and(Box::pin(files.after_refusal(&file, releases.take())).await);
-                    }
-                    Err(_) => {
-                        files.report_early_close(&file, commit_lock);
-                        return refusal.and(done);
-                    }
-                    Ok(()) => return refusal,
-                }
-                attempt += 1;
-            }
-            let error = FsError::unavailable("other clients kept changing the file during its commit");
-            files.failed(&file, &error);
-            Err(error)
+            let _commit_lock = commit_lock;
+            files.drive_commit(&file).await
         })
         .await
     }
 
+    /// Performs the steps that the file's state asks for, until it has no earlier change left.
+    async fn drive_commit(self: &Arc<Self>, file: &Arc<OpenFile>) -> Result<(), FsError> {
+        let append_deadline = Instant::now() + APPEND_TIME_MAX;
+        let mut releases = Some(self.orphan_releases());
+        let mut refusal = Ok(());
+        let mut attempt = 0;
+        while attempt < ATTEMPTS_MAX {
+            let inline_max = self.inline_mover.inline_max(file.inode);
+            self.settle_commit(file).await?;
+            self.check_fence(file)?;
+            self.report_loss(file.inode).await.inspect_err(|error| self.server_failed(file, error))?;
+            if attempt > 0 || file.with(|state| state.inline_lacks_base(inline_max)) {
+                self.refresh_base(file).await.inspect_err(|error| self.server_failed(file, error))?;
+            }
+            self.check_not_overtaken(file)?;
+            let done = match file.with(|state| state.next_step(inline_max, Instant::now(), append_deadline))? {
+                CommitStep::Nothing => Ok(()),
+                CommitStep::WaitForAppend => {
+                    tokio::time::sleep(APPEND_INTERVAL).await;
+                    continue;
+                }
+                CommitStep::Packed(prepared) if file.is_staged.load(Ordering::Relaxed) => {
+                    self.submit(file, prepared, CommitQueue::Staged).await
+                }
+                CommitStep::Packed(prepared) => self.submit(file, prepared, CommitQueue::Packed).await,
+                CommitStep::Plain(prepared) => self.submit(file, prepared, CommitQueue::Plain).await,
+                CommitStep::Large(blocks, scope) => self.commit_large(file, blocks, scope).await,
+            };
+            match done.as_ref().map_err(|error| error.errno) {
+                Err(Errno::EAGAIN) => {}
+                // After the content is dropped, the next round commits a new owner or mode.
+                Err(Errno::EDQUOT) => refusal = refusal.and(Box::pin(self.after_refusal(file, releases.take())).await),
+                _ => return refusal.and(done),
+            }
+            attempt += 1;
+        }
+        let error = FsError::unavailable("other clients kept changing the file during its commit");
+        self.failed(file, &error);
+        Err(error)
+    }
+
+    /// Drops the changes of a closed file if another client has changed it since.
+    pub(super) fn check_not_overtaken(&self, file: &OpenFile) -> Result<(), FsError> {
+        if !self.async_close || !file.with(|state| state.is_overtaken()) {
+            return Ok(());
+        }
+        if self.metadata.delegated_attr(file.inode).is_some() {
+            file.with(FileState::accept_version);
+            return Ok(());
+        }
+        let error = file.with(FileState::drop_overtaken);
+        self.failed(file, &error);
+        Err(error)
+    }
+
     /// Fetches the committed content and its version. An inline commit needs both, because it
     /// replaces the whole content.
-    async fn fetch_base(&self, file: &OpenFile) -> Result<(), FsError> {
-        let page = self.metadata.content(file.inode, 0).await.inspect_err(|error| self.server_failed(file, error))?;
+    pub(super) async fn refresh_base(&self, file: &OpenFile) -> Result<(), FsError> {
+        let page = self.metadata.content(file.inode, 0).await?;
         file.with(|state| state.insert_page(0, &page));
         Ok(())
     }

@@ -21,6 +21,8 @@ use crate::file::open_file::OpenFile;
 pub(super) const REPORT_WAIT_MAX: Duration = Duration::from_secs(3);
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 const REPORTS_PARALLEL_MAX: usize = 64;
+/// The limit of attempts to report an unsaved byte of a file that others change at the same time.
+const UNSAVED_REPORTS_MAX: u32 = 8;
 
 /// Whether another client has removed the file.
 pub(super) fn is_gone(error: &FsError) -> bool {
@@ -49,12 +51,17 @@ impl Files {
         if report.is_accepted {
             unless_gone(self.metadata.accept_damage(inode).await)?;
         }
-        if !report.ranges.is_empty()
-            && let Some(attr) = unless_gone(self.metadata.record_damage(inode, report.ranges.to_file_ranges()).await)?
-        {
-            self.overlay(&attr);
+        if !report.ranges.is_empty() {
+            self.record_damage(inode, DamageChange::Dropped(report.ranges.to_file_ranges())).await?;
         }
         self.losses.apply(inode, LossEvent::Reported(report));
+        Ok(())
+    }
+
+    async fn record_damage(&self, inode: InodeId, change: DamageChange) -> Result<(), FsError> {
+        if let Some(attr) = unless_gone(self.metadata.record_damage(inode, change).await)? {
+            self.overlay(&attr);
+        }
         Ok(())
     }
 
@@ -69,41 +76,42 @@ impl Files {
 
     /// Before a failed call returns: its program may ignore the error, and tell another machine to
     /// publish the file. After a `close` that also holds for data that is not dropped yet.
-    pub(super) async fn report_before_error(self: &Arc<Self>, file: &Arc<OpenFile>, is_closing: bool) {
-        let is_due = is_closing || self.losses.unreported(file.inode).is_some();
-        if !is_due || !self.metadata.records_damage() || file.with(|state| state.unanswered().is_some()) {
-            return;
+    /// Returns false if the shard should know, and has not been told in time.
+    pub(crate) async fn report_before_error(self: &Arc<Self>, inode: InodeId, is_closing: bool) -> bool {
+        if !self.metadata.records_damage() || !(is_closing || self.losses.unreported(inode).is_some()) {
+            return true;
+        }
+        let file = self.table.find(inode);
+        if file.as_ref().is_some_and(|file| file.with(|state| state.unanswered().is_some())) {
+            return false;
         }
         let files = self.clone();
-        let file = file.clone();
         let reporting = self.workers.supervisor().spawn("loss-report", async move {
-            files.report_loss(file.inode).await?;
-            match file.committing.clone().try_lock_owned() {
-                Ok(commit_lock) if is_closing => files.report_unsaved_byte(file, commit_lock).await,
+            files.report_loss(inode).await?;
+            match file {
+                Some(file) if is_closing => files.report_unsaved_byte(&file).await,
                 _ => Ok(()),
             }
         });
-        tokio::time::timeout(REPORT_WAIT_MAX, reporting).await.ok();
-    }
-
-    /// After a failed commit: a file whose `close` has returned is damaged until it is saved,
-    /// because a recall of its delegation does not wait for that.
-    pub(super) fn report_early_close(self: &Arc<Self>, file: &Arc<OpenFile>, commit_lock: OwnedMutexGuard<()>) {
-        if self.metadata.records_damage() && file.with(|state| state.is_closed_early) {
-            self.workers.supervisor().spawn("loss-report", self.clone().report_unsaved_byte(file.clone(), commit_lock));
+        match tokio::time::timeout(REPORT_WAIT_MAX, reporting).await {
+            Ok(Ok(Err(error))) => error.kind == ErrorKind::User && error.errno != Errno::EAGAIN,
+            ended => ended.is_ok(),
         }
     }
 
-    /// No commit may come between the choice of the byte and its record.
-    async fn report_unsaved_byte(
-        self: Arc<Self>,
-        file: Arc<OpenFile>,
-        _commit_lock: OwnedMutexGuard<()>,
-    ) -> Result<(), FsError> {
-        if let Some(byte) = file.with(|state| state.first_unsaved_byte()) {
-            self.overlay(&self.metadata.record_damage(file.inode, vec![byte]).await?);
+    /// Makes the file damaged until its next commit.
+    async fn report_unsaved_byte(&self, file: &OpenFile) -> Result<(), FsError> {
+        for _ in 0..UNSAVED_REPORTS_MAX {
+            // After a loss the shard has got the dropped ranges instead.
+            let Some(change) = file.with(|state| state.unsaved_byte()) else {
+                return self.report_loss(file.inode).await;
+            };
+            match self.record_damage(file.inode, change).await {
+                Err(error) if error.errno == Errno::EAGAIN => self.refresh_base(file).await?,
+                recorded => return recorded,
+            }
         }
-        Ok(())
+        Err(Errno::EAGAIN.into())
     }
 
     /// Whether the file's shard has it recorded as damaged.

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use pando_metaclient::sent_commit::{CommitId, SentCommit};
 use pando_tasks::Supervisor;
-use pando_types::command::{Commit, LoggedObject};
+use pando_types::command::{Commit, DamageChange, LoggedObject};
 use pando_types::foreign::ForeignObject;
 use pando_types::request::{BandwidthGrant, Content, LoggedBytes, TakeBandwidth};
-use pando_types::{Attr, Errno, Extent, FileRange, FsError, InodeId, ProjectId, SegmentId, SessionId, ShardId};
+use pando_types::{Attr, Errno, Extent, FsError, InodeId, ProjectId, SegmentId, SessionId, ShardId};
 
 use crate::file::receipt::{CommitReceipt, CommitSenders, FileFate};
 
@@ -55,7 +55,7 @@ pub(crate) trait Metadata: Send + Sync + 'static {
     fn records_damage(&self) -> bool {
         false
     }
-    fn record_damage(&self, _inode: InodeId, _ranges: Vec<FileRange>) -> BoxFuture<'_, Result<Attr, FsError>> {
+    fn record_damage(&self, _inode: InodeId, _change: DamageChange) -> BoxFuture<'_, Result<Attr, FsError>> {
         unreachable!("damage is not recorded")
     }
     /// Returns whether the file was damaged.

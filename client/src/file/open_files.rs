@@ -124,6 +124,11 @@ impl Files {
                 check_kind(page.attr.kind)?;
                 let (file, _) = self.table.file(inode, || self.new_file(page.attr.clone(), false));
                 file.insert_first_page(&page);
+                if self.async_close && file.with(|state| state.may_be_overtaken()) {
+                    // The reader must not begin with bytes that are about to be dropped.
+                    let _commit_lock = file.committing.lock().await;
+                    self.check_not_overtaken(&file).ok();
+                }
                 file
             }
         };
@@ -231,7 +236,7 @@ impl Files {
         }
         self.leave(inode);
         if self.losses.unreported(inode).is_some() {
-            Box::pin(self.report_before_error(&file, false)).await;
+            Box::pin(self.report_before_error(inode, false)).await;
         }
     }
 

@@ -16,6 +16,7 @@ mod appended;
 pub(super) mod commit;
 mod content;
 pub(super) mod dirty;
+mod early_close;
 mod fence;
 mod lost;
 pub(super) mod pending;
@@ -92,8 +93,8 @@ pub(crate) struct FileState {
     events: Vec<LossEvent>,
     /// The directory that has the file's name, if the file is written and that is known.
     pub(crate) directory: Option<InodeId>,
-    /// A `close` has returned without waiting for the changes that are uncommitted now.
-    pub(crate) is_closed_early: bool,
+    /// Set if a `close` has returned without waiting for the changes that are uncommitted now.
+    version_at_close: Option<u64>,
     /// The offset from which a stream is sealed in large blocks.
     pub(crate) large_blocks_from: u64,
 }
@@ -122,15 +123,19 @@ impl FileState {
             changed: None,
             events: Vec::new(),
             directory: None,
-            is_closed_early: false,
+            version_at_close: None,
             large_blocks_from: SMALL_BLOCKS_UNTIL,
         }
     }
 
     /// The size including uncommitted changes.
     pub(crate) fn size(&self) -> u64 {
-        let before = self.active.as_ref().map_or(self.attr.size, |f| f.pending.size_after(self.attr.size));
-        self.pending.size_after(before)
+        self.all_pending().fold(self.attr.size, |size, pending| pending.size_after(size))
+    }
+
+    /// The changes of the active commit, and then the later ones.
+    fn all_pending(&self) -> impl Iterator<Item = &PendingChange> {
+        self.active.iter().map(|active| &active.pending).chain([&self.pending])
     }
 
     /// Whether there is nothing to commit. Dirty and sealed bytes always come with a pending
@@ -262,6 +267,7 @@ impl FileState {
     /// Sets the size. A size of zero makes a file usable again after it has lost bytes.
     pub(crate) fn truncate(&mut self, size: u64, now: Timestamp, kill_privileges: bool) {
         self.setback.take_if(|setback| size == 0 || matches!(setback, Setback::Refused(_)));
+        self.version_at_close.take_if(|_| size == 0);
         self.events.push(LossEvent::Replaced(size..u64::MAX));
         if size == self.size() && self.touches_appended(size) {
             return self.pending.write(0, now, kill_privileges);

@@ -313,6 +313,22 @@ impl Meta {
         self.close()
     }
 
+    /// A count that rises whenever a request has to be sent again, as in an outage.
+    #[doc(hidden)]
+    pub fn failed_attempts(&self) -> u64 {
+        self.connection().router.outages.failed_attempts()
+    }
+
+    /// Whether waiting is useless, because this client is shut down or shut out, or its caller has
+    /// stopped waiting.
+    #[doc(hidden)]
+    pub fn is_given_up(&self) -> bool {
+        let connection = self.connection();
+        connection.sessions.is_forbidden()
+            || connection.router.check_usable().is_err()
+            || self.calls.is_given_up.as_ref().is_some_and(|is_given_up| is_given_up())
+    }
+
     /// Ends the session of the previous process that used this file, and records this client's
     /// sessions there. Call it before the first change.
     #[doc(hidden)]

@@ -1,5 +1,6 @@
-//! What servers have told this client about shards without a majority.
+//! What this client knows of outages: failed requests, and reports of shards without a majority.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use dashmap::DashMap;
@@ -17,6 +18,7 @@ pub(crate) struct ShardOutages {
     down: DashMap<ShardId, Instant>,
     /// When a call last had to wait for such a shard, and the sentence that names it.
     last_wait: Mutex<Option<(Instant, String)>>,
+    failed_attempts: AtomicU64,
 }
 
 impl ShardOutages {
@@ -41,6 +43,14 @@ impl ShardOutages {
         if !is_recent(earlier.map(|(at, _)| at)) {
             tracing::warn!("calls wait, because {cause}");
         }
+    }
+
+    pub(crate) fn note_failed_attempt(&self) {
+        self.failed_attempts.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(crate) fn failed_attempts(&self) -> u64 {
+        self.failed_attempts.load(Ordering::Relaxed)
     }
 
     pub(crate) fn note_answer(&self, shard: ShardId) {

@@ -139,6 +139,7 @@ pub(crate) fn call<'a>(
                     deadline = deadline.max(Instant::now() + policy.deadline);
                 }
                 NextStep::After(wait, reason) => {
+                    router.outages.note_failed_attempt();
                     if Instant::now() + wait >= deadline {
                         return Err(attempts.timed_out(router, &address, &reason));
                     }

@@ -189,9 +189,10 @@ async fn change(node: &LocalNode, caller: &Caller, epoch: MapEpoch, request: App
 async fn report_loss(node: &LocalNode, leader: &Leader, envelope: Envelope) -> Result<Reply, FsError> {
     let reply = leader.change(envelope.clone()).await?;
     match (envelope.command, &reply) {
-        (Command::Damage { inode, change: DamageChange::Dropped(_) }, Reply::Inode(_)) => {
-            damage::spread_marks(node, inode).await
-        }
+        (
+            Command::Damage { inode, change: DamageChange::Dropped(_) | DamageChange::Unsaved { .. } },
+            Reply::Inode(_),
+        ) => damage::spread_marks(node, inode).await,
         (Command::ReportStaged { session, .. }, Reply::Done) => node.damage.audit_again(session),
         _ => {}
     }

@@ -60,6 +60,8 @@ pub trait ThreadInspector: Send + Sync {
     fn is_runnable(&self, thread: ThreadId) -> Option<bool>;
     /// The processor time that the thread has used.
     fn run_time_ns(&self, thread: ThreadId) -> Option<u64>;
+    /// Whether the thread is exiting because of a signal, or with another code than 0.
+    fn exits_with_failure(&self, thread: ThreadId) -> Option<bool>;
     /// Its number in this process's `/proc`.
     fn id_in_proc(&self, thread: ThreadId) -> Option<u32>;
 }
@@ -92,6 +94,10 @@ impl CallingThreads {
 
     pub(crate) fn is_runnable(&self, thread: Option<ThreadId>) -> bool {
         thread.and_then(|thread| self.0.as_ref()?.is_runnable(thread)) == Some(true)
+    }
+
+    pub(crate) fn exits_with_failure(&self, thread: Option<ThreadId>) -> bool {
+        thread.and_then(|thread| self.0.as_ref()?.exits_with_failure(thread)) == Some(true)
     }
 
     pub(crate) fn is_in_read(&self, thread: ThreadId) -> bool {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use pando_tests::bytes::seeded;
 use pando_tests::needs;
-use pando_tests::pando::{DEADLINE, binary, run, text, wait_for};
+use pando_tests::pando::{DEADLINE, binary, run, text, wait_exit, wait_for};
 use pando_tests::{spawn, sys};
 
 use crate::failures::faults::segments_below;
@@ -24,7 +24,7 @@ fn start(script: &str, path: &Path) -> Child {
     spawn::spawn(command, libc::SIGKILL).unwrap()
 }
 
-fn waiting(script: &str, path: &Path) -> Child {
+pub fn waiting(script: &str, path: &Path) -> Child {
     let child = start(script, path);
     wait_until_stuck(&child);
     child
@@ -46,7 +46,7 @@ fn wait_until_stuck(child: &Child) {
     });
 }
 
-fn end_with(signal: i32, child: &mut Child) -> ExitStatus {
+pub fn end_with(signal: i32, child: &mut Child) -> ExitStatus {
     sys::signal(child.id(), signal).unwrap();
     wait_for("the end after a signal", SOON, || child.try_wait().unwrap())
 }
@@ -150,6 +150,31 @@ fn interrupted_requests_leave_no_handle_lock_or_stale_name() {
     });
     wait_for("no open file", SOON, || (setup.metric(0, "open_files") == 0).then_some(()));
     wait_for("a free lock", SOON, || File::open(there.join("locked")).unwrap().try_lock().ok());
+}
+
+#[test]
+fn close_with_unsaved_data_waits_for_the_servers_unless_its_program_has_failed() {
+    needs::pando();
+    let mut setup = SingleServer::start_with_short_times(2);
+    let mut children = [("good", "exit 0"), ("failed", "exit 3"), ("killed", "kill -KILL $$")].map(|(name, end)| {
+        // The second line is written without the servers, so no write-back can save it.
+        let script = format!("exec > $0/{name}; echo one; kill -STOP $$; echo two; {end}");
+        let child = start(&script, setup.mount(0));
+        wait_for(&script, DEADLINE, || status(&child).contains("State:\tT").then_some(()));
+        child
+    });
+    setup.kill_server();
+    children.iter().for_each(|child| sys::signal(child.id(), libc::SIGCONT).unwrap());
+    let [good, failed, killed] = &mut children;
+    assert_eq!(wait_exit(failed, "a failed program", DEADLINE).code(), Some(3));
+    assert_eq!(wait_exit(killed, "a killed program", DEADLINE).signal(), Some(libc::SIGKILL));
+    wait_for("a close that outlasts its deadline", DEADLINE, || {
+        setup.mount_log(0).contains("a close waits").then_some(())
+    });
+    assert!(good.try_wait().unwrap().is_none(), "the program has ended without its data");
+    setup.start_server();
+    assert!(wait_exit(good, "the program", DEADLINE).success());
+    assert_eq!(fs::read(setup.mount(1).join("good")).unwrap(), b"one\ntwo\n");
 }
 
 #[test]

@@ -67,7 +67,7 @@ impl FileState {
     /// commit.
     pub(crate) fn touches_appended(&self, end: u64) -> bool {
         let mut size = self.attr.size;
-        for pending in self.active.iter().map(|active| &active.pending).chain([&self.pending]) {
+        for pending in self.all_pending() {
             if pending.appended > 0 {
                 return end > pending.size_before_append(size);
             }

@@ -300,7 +300,10 @@ impl FileState {
         self.sealed.remove_blocks(active.sequence);
         self.set_committed(&active.pending, attr);
         self.events.push(LossEvent::Committed { is_clean: self.is_clean() });
-        self.is_closed_early &= !self.is_clean();
+        self.accept_version();
+        if self.is_clean() {
+            self.version_at_close = None;
+        }
         self.drop_unneeded_fence();
         self.observe_deferred();
         // Count the age of the remaining changes from the latest change.

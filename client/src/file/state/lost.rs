@@ -3,7 +3,8 @@
 //! Not here: the calls that report a loss (`file/losses.rs`).
 //! Invariant: no accepted byte is dropped without a record.
 
-use pando_types::{FileRange, FsError, RangeSet, SegmentId};
+use pando_types::command::DamageChange;
+use pando_types::{FsError, RangeSet, SegmentId};
 
 use crate::file::losses::{self, Loss, LossEvent};
 use crate::file::state::FileState;
@@ -53,6 +54,7 @@ impl FileState {
         self.sealed.clear();
         self.content.forget(self.attr.version);
         self.changed = None;
+        self.version_at_close = None;
         self.observe_deferred();
     }
 
@@ -72,7 +74,7 @@ impl FileState {
 
     fn unsaved_ranges(&self) -> RangeSet {
         let mut ranges = self.written_ranges();
-        for pending in self.active.iter().map(|active| &active.pending).chain([&self.pending]) {
+        for pending in self.all_pending() {
             // Without its truncation or its hole, the file shows old bytes there.
             if let Some(cut) = pending.cut {
                 ranges.insert(cut, self.attr.size);
@@ -82,11 +84,12 @@ impl FileState {
         ranges
     }
 
-    /// A byte that the file lacks now, and that the next commit replaces.
-    pub(crate) fn first_unsaved_byte(&self) -> Option<FileRange> {
-        let offset = self.unsaved_ranges().first().filter(|_| self.active.is_none())?;
-        let is_replaced = !self.touches_appended(offset + 1) || self.pending.cut.is_some_and(|cut| cut <= offset);
-        is_replaced.then_some(FileRange { offset, length: 1 })
+    /// The report of a byte that the file lacks now, and that a commit of its changes brings.
+    pub(crate) fn unsaved_byte(&self) -> Option<DamageChange> {
+        let first = self.unsaved_ranges().first()?;
+        let is_cut = self.all_pending().any(|pending| pending.cut.is_some_and(|cut| cut <= first));
+        let offset = if is_cut || !self.touches_appended(first + 1) { Some(first) } else { None };
+        Some(DamageChange::Unsaved { offset, version: self.attr.version })
     }
 
     /// Records these ranges as lost. The uncommitted changes stay.
@@ -96,7 +99,7 @@ impl FileState {
     }
 
     fn loss(&self, ranges: RangeSet, error: FsError) -> Loss {
-        Loss { error, is_after_close: self.is_closed_early, ..Loss::new(ranges, self.directory) }
+        Loss { error, is_after_close: self.is_closed_early(), ..Loss::new(ranges, self.directory) }
     }
 
     /// The uncommitted ranges whose bytes lie in a segment.

@@ -114,12 +114,8 @@ impl FileState {
             commit: self.commit_progress(),
             last_refused_handle,
             directory: self.directory,
-            is_closed_early: self.is_closed_early,
+            is_closed_early: self.is_closed_early(),
         })
-    }
-
-    fn all_pending(&self) -> impl Iterator<Item = &PendingChange> {
-        self.active.iter().map(|active| &active.pending).chain([&self.pending])
     }
 
     fn commit_progress(&self) -> CommitProgress {

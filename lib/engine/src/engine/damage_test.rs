@@ -1,5 +1,6 @@
 //! Damaged files: what they refuse, what repairs them, and the marks of their directories.
 
+use pando_types::attr::FIRST_VERSION;
 use pando_types::command::{CommitContent, DamageChange, FileCommit, RenameMode};
 use pando_types::{Command, Errno, FileRange, InodeId, Reply, SegmentId, SessionId, ShardId};
 
@@ -10,7 +11,7 @@ const REFUSED: Reply = Reply::Refused(Errno::EIO);
 
 fn lose(world: &mut World, inode: InodeId, offset: u64, length: u64) {
     let change = DamageChange::Dropped(vec![FileRange { offset, length }]);
-    assert!(expect_inode(world.run(Command::Damage { inode, change })).unwrap().version > 0);
+    assert!(expect_inode(world.run(Command::Damage { inode, change })).unwrap().version > FIRST_VERSION);
 }
 
 fn lost(world: &World, inode: InodeId) -> Vec<(u64, u64)> {
@@ -73,6 +74,57 @@ fn only_writes_at_an_offset_holes_and_truncations_repair_damage() {
     assert_eq!(lost(&world, file), [(2, 5), (10, 30), (40, 60)]);
     world.commit(vec![FileCommit { cut: Some(2), ..no_change(file) }], vec![]);
     world.link(file, ROOT, "repaired").unwrap();
+    world.fsck();
+}
+
+fn report_unsaved(world: &mut World, inode: InodeId, offset: Option<u64>, version: u64) -> Result<u64, Errno> {
+    let reply = world.run(Command::Damage { inode, change: DamageChange::Unsaved { offset, version } });
+    expect_inode(reply).map(|attr| attr.version)
+}
+
+#[test]
+fn unsaved_byte_is_damage_until_its_commit_and_never_after_it() {
+    let mut world = World::new();
+    let file = world.file(ROOT, "file");
+    let version = report_unsaved(&mut world, file, Some(5), FIRST_VERSION).unwrap();
+    assert_eq!(world.link(file, ROOT, "early"), Err(Errno::EIO));
+    world.write(file, &[(5, 10)]);
+    assert_eq!(report_unsaved(&mut world, file, Some(5), version), Err(Errno::EAGAIN));
+    world.link(file, ROOT, "saved").unwrap();
+    world.fsck();
+}
+
+#[test]
+fn report_of_an_unsaved_byte_does_not_refuse_the_uploaded_data_of_a_new_file() {
+    let mut world = World::new();
+    let file = world.file(ROOT, "file");
+    report_unsaved(&mut world, file, Some(0), FIRST_VERSION).unwrap();
+    for expected in [Ok(10), Err(Errno::EAGAIN)] {
+        let segment = world.segment(10);
+        let content = CommitContent::Extents(vec![extent(0, 10, segment.id, 0)]);
+        let commit = FileCommit { content, size: 10, base: Some(FIRST_VERSION), ..no_change(file) };
+        let Reply::Committed(mut results) = world.commit(vec![commit], vec![segment]) else { panic!("no results") };
+        assert_eq!(results.remove(0).map(|attr| attr.size), expected);
+    }
+    world.link(file, ROOT, "saved").unwrap();
+    world.fsck();
+}
+
+#[test]
+fn unsaved_append_is_damage_until_it_is_committed_or_its_loss_is_repaired() {
+    let mut world = World::new();
+    let file = world.file(ROOT, "file");
+    let append = || vec![FileCommit { content: CommitContent::AppendedInline(vec![1; 10]), ..no_change(file) }];
+    report_unsaved(&mut world, file, None, FIRST_VERSION).unwrap();
+    assert_eq!(world.link(file, ROOT, "early"), Err(Errno::EIO));
+    world.commit(append(), vec![]);
+    let version = world.link(file, ROOT, "saved").unwrap().version;
+
+    report_unsaved(&mut world, file, None, version).unwrap();
+    lose(&mut world, file, 10, 10);
+    assert_eq!(lost(&world, file), [(10, 20)]);
+    world.commit(append(), vec![]);
+    assert_eq!(lost(&world, file), [(10, 20)]);
     world.fsck();
 }
 

@@ -163,7 +163,7 @@ fn commit_file_now<V: View>(txn: &mut Txn<'_, V>, file: &FileCommit, live: &mut 
         FileKind::Directory => return Err(Errno::EISDIR.into()),
         _ => return Err(Errno::EINVAL.into()),
     }
-    if file.base.is_some_and(|base| base != old.version) {
+    if file.base.is_some_and(|base| base != old.version) && !damage::is_only_reported(file, &old) {
         return Err(Errno::EAGAIN.into());
     }
     check_end(file, old.size)?;

@@ -24,20 +24,32 @@ use crate::txn::Txn;
 /// The limit of ranges in a record, at 16 bytes each. It is far above that of a report, because
 /// a repair in random order splits the ranges, and filling the gaps would undo it.
 const RECORDED_RANGES_MAX: usize = 64 * LOST_RANGES_MAX;
+/// Stands for unsaved data that is appended. It lies beyond the end of any file.
+const UNSAVED_APPEND: (u64, u64) = (u64::MAX - 1, u64::MAX);
 
 /// EIO if the inode is a damaged file, or may have one below it.
 pub(super) fn refuse_damaged(head: &Head) -> Result<(), Errno> {
     if head.is_damaged() { Err(Errno::EIO) } else { Ok(()) }
 }
 
-/// ENOENT; EINVAL for the wrong kind of inode; ENODATA.
+/// ENOENT; EINVAL for the wrong kind of inode; ENODATA; EAGAIN.
 pub(super) fn change<V: View>(txn: &mut Txn<'_, V>, id: InodeId, change: &DamageChange) -> Result<Reply, OpError> {
     if !txn.owns(id.slot()) {
         return Ok(Reply::Elsewhere);
     }
     let head = names::head(txn, id)?.ok_or(Errno::ENOENT)?;
     match (change, head.kind) {
-        (DamageChange::Dropped(ranges), FileKind::File) => return record_dropped(txn, id, ranges),
+        (DamageChange::Dropped(ranges), FileKind::File) => {
+            let range = |range: &FileRange| (range.offset, range.offset.saturating_add(range.length));
+            return record_dropped(txn, id, ranges.iter().map(range).collect());
+        }
+        (DamageChange::Unsaved { offset, version }, FileKind::File) => {
+            if *version != head.version {
+                return Err(Errno::EAGAIN.into());
+            }
+            let range = offset.map_or(UNSAVED_APPEND, |offset| (offset, offset.saturating_add(1)));
+            return record_dropped(txn, id, RangeSet::from_iter([range]));
+        }
         (DamageChange::Accept, FileKind::File) if head.is_damaged() => store(txn, id, FileDamage::default())?,
         (DamageChange::Accept, _) => return Err(Errno::ENODATA.into()),
         (DamageChange::Audited { missing, stored }, FileKind::File) => record_audit(txn, id, missing, stored)?,
@@ -48,14 +60,14 @@ pub(super) fn change<V: View>(txn: &mut Txn<'_, V>, id: InodeId, change: &Damage
     Ok(Reply::Done)
 }
 
-fn record_dropped<V: View>(txn: &mut Txn<'_, V>, id: InodeId, ranges: &[FileRange]) -> Result<Reply, OpError> {
-    let dropped: RangeSet =
-        ranges.iter().map(|range| (range.offset, range.offset.saturating_add(range.length))).collect();
+fn record_dropped<V: View>(txn: &mut Txn<'_, V>, id: InodeId, dropped: RangeSet) -> Result<Reply, OpError> {
     if dropped.is_empty() {
         return Err(Errno::EINVAL.into());
     }
     mark(txn, id, id)?;
     let mut damage = load(txn, id)?;
+    // An append that is dropped gets a position, where it can be written again.
+    damage.dropped.remove(UNSAVED_APPEND.0, UNSAVED_APPEND.1);
     damage.dropped.merge(&dropped);
     store(txn, id, damage)?;
     let head = &mut txn.inode_mut(id)?.head;
@@ -129,14 +141,25 @@ fn unmark<V: View>(txn: &mut Txn<'_, V>, directory: InodeId, marks: &[DamageMark
     set_flag(txn, directory, has_marks)
 }
 
-/// Ends the damage in the ranges that a commit replaces. Appended data replaces nothing. Inline
-/// content repeats old bytes, so its sender names the written ranges as punched.
+/// Whether a commit to a new file finds another version only because damage was reported. Refusing
+/// it would delete its segments. Inline content is refused, and returns with the ranges it repairs.
+pub(super) fn is_only_reported(commit: &FileCommit, head: &Head) -> bool {
+    let is_reported = head.is_damaged() && head.version == FIRST_VERSION + 1 && head.size == 0;
+    is_reported && commit.base == Some(FIRST_VERSION) && !matches!(commit.content, CommitContent::Inline(_))
+}
+
+/// Ends the damage in the ranges that a commit replaces. Appended data replaces no dropped data.
+/// Inline content repeats old bytes, so its sender names the written ranges as punched.
 pub(super) fn repair_by_commit<V: View>(txn: &mut Txn<'_, V>, commit: &FileCommit) -> Result<(), EngineError> {
     let appended_from = if let CommitContent::Appended { from, .. } = commit.content { from } else { u64::MAX };
     let written = commit.content.extents().iter().map(|extent| (extent.offset, extent.end().min(appended_from)));
     let punched = commit.punch.iter().map(|range| (range.offset, range.end()));
     let cut = commit.cut.map(|cut| (cut, u64::MAX));
-    repair(txn, commit.inode, written.chain(punched).chain(cut))
+    let appended = match commit.content {
+        CommitContent::Appended { .. } | CommitContent::AppendedInline(_) => Some(UNSAVED_APPEND),
+        _ => None,
+    };
+    repair(txn, commit.inode, written.chain(punched).chain(cut).chain(appended))
 }
 
 /// Ends the damage in ranges that are written again or truncated.

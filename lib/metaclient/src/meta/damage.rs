@@ -2,16 +2,16 @@
 
 use pando_types::command::DamageChange;
 use pando_types::request::{FoundFile, ListDamaged};
-use pando_types::{Attr, Command, FileRange, FsError, InodeId};
+use pando_types::{Attr, Command, FsError, InodeId};
 
 use super::Meta;
 use crate::snapshot_inodes::is_snapshot_inode;
 
 #[doc(hidden)]
 impl Meta {
-    /// See [`DamageChange::Dropped`].
-    pub async fn record_damage(&self, inode: InodeId, ranges: Vec<FileRange>) -> Result<Attr, FsError> {
-        self.calls.change(inode.slot(), Command::Damage { inode, change: DamageChange::Dropped(ranges) }).await
+    /// Takes [`DamageChange::Dropped`] and [`DamageChange::Unsaved`].
+    pub async fn record_damage(&self, inode: InodeId, change: DamageChange) -> Result<Attr, FsError> {
+        self.calls.change(inode.slot(), Command::Damage { inode, change }).await
     }
 
     /// See [`DamageChange::Accept`].

@@ -20,6 +20,10 @@ pub enum DamageChange {
     Mark { file: InodeId },
     /// From the leader: removes marks of this directory, unless they were renewed since.
     Unmark(Vec<DamageMark>),
+    /// From a client: the file lacks this byte until a commit brings it. `None` stands for appended
+    /// data, which has no position yet. EAGAIN if the file has another version, because that commit
+    /// may have come first. Reply: [`super::Reply::Inode`].
+    Unsaved { offset: Option<u64>, version: u64 },
 }
 
 /// Says that a file below a directory may be damaged.

@@ -469,6 +469,7 @@ fn damage(inode: InodeId, change: &DamageChange) -> CommandFacts<'_> {
         DamageChange::Dropped(ranges) => CommandFacts { repeatable: true, ..attributes_of(inode) }
             .plus_numbers(2 * ranges.len())
             .invalid_if(ranges.len() > LOST_RANGES_MAX, Errno::E2BIG),
+        DamageChange::Unsaved { .. } => CommandFacts { repeatable: true, ..attributes_of(inode) }.plus_numbers(2),
         DamageChange::Accept => attributes_of(inode),
         DamageChange::Audited { missing, stored } => by_leader.plus_numbers(5 * (missing.len() + stored.len())),
         DamageChange::Mark { .. } => by_leader,

@@ -135,7 +135,9 @@ impl KernelRequest {
     /// waits for the reply, so `owner` cannot be reused yet. If the process is interrupted, other
     /// lock requests wait instead.
     pub async fn flush(&self, inode: InodeId, handle: u64, owner: u64) -> Result<(), FsError> {
-        let flushed = self.client.flush(HandleId(handle)).await;
+        // Nobody publishes the file of a failed process, and no signal reaches one that exits.
+        let is_given_up = || self.is_abandoned() || self.fs.threads.exits_with_failure(self.thread);
+        let flushed = self.client.flush_until_reported(inode, HandleId(handle), is_given_up).await;
         if self.fs.ledger.has_account(inode, owner) {
             self.fs.release_locks(inode, owner, None).await;
         }

@@ -178,6 +178,10 @@ impl Vfs {
 }
 
 impl KernelRequest {
+    pub(super) fn is_abandoned(&self) -> bool {
+        self.fs.abandoned.effects.contains_key(&self.id)
+    }
+
     /// A client that stops asking for a held-back change once this request is abandoned.
     pub(super) fn client_until_abandoned(&self) -> Client {
         let (fs, id) = (self.fs.clone(), self.id);
