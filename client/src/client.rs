@@ -444,7 +444,8 @@ impl Client {
         self.namespace.rmdir(parent, name).await
     }
 
-    /// Moves a name atomically, after committing the bytes of the moved files.
+    /// Moves a name atomically, after committing the bytes of the moved files. With a staging
+    /// folder, a file that replaces another one is uploaded first.
     pub async fn rename(
         &self,
         parent: InodeId,
@@ -459,6 +460,8 @@ impl Client {
         self.prepare_rename(parent, name, withdraws).await?;
         if mode == RenameMode::Exchange {
             self.prepare_rename(new_parent, new_name, false).await?;
+        } else if mode == RenameMode::Replace && self.staging_folder().is_some() {
+            Box::pin(self.store_replacement(parent, name, new_parent, new_name)).await?;
         }
         self.namespace.hints().forget(new_parent, new_name);
         let (old, new) = (name.clone(), new_name.clone());

@@ -1,16 +1,25 @@
-//! Tells whether the store has the committed data of a file, or of the files in a directory.
+//! Tells whether the store has the committed data of a file, or of the files in a directory, and
+//! waits for the upload of a file that is about to replace another.
 
 use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
 use pando_types::limits::NAMES_PER_READ_MAX;
 use pando_types::pando_attributes::UploadState;
 use pando_types::request::{ReadDir, ReadNames};
-use pando_types::{FileKind, FileName, FsError, InodeId};
+use pando_types::{Errno, FileKind, FileName, FsError, InodeId};
 
 use super::Client;
 use crate::file::Metadata;
+use crate::file::losses::lost_bytes;
 use crate::file::unstored::{Unstored, UnstoredSessions};
+
+/// A rename fails if the upload of its file from another machine stands still for this long.
+const UPLOAD_STALL_MAX: Duration = Duration::from_secs(600);
+/// The pause between two looks at an upload. It doubles up to the second value.
+const LOOK_PAUSE_FIRST: Duration = Duration::from_millis(2);
+const LOOK_PAUSE_MAX: Duration = Duration::from_millis(250);
 
 impl Client {
     /// Counts a file's committed bytes that are not in the store. Queries the store once per
@@ -49,6 +58,60 @@ impl Client {
             }
             Ok(worst)
         })
+    }
+
+    /// Before a rename: the old file is given up only when the store has the new one. Otherwise the
+    /// loss of one machine would take both.
+    pub(super) async fn store_replacement(
+        &self,
+        parent: InodeId,
+        name: &FileName,
+        new_parent: InodeId,
+        new_name: &FileName,
+    ) -> Result<(), FsError> {
+        let old = match self.namespace.lookup(new_parent, new_name).await {
+            Err(error) if error.errno == Errno::ENOENT => return Ok(()),
+            old => old?,
+        };
+        if old.kind != FileKind::File || old.size == 0 {
+            return Ok(());
+        }
+        let new = self.namespace.lookup(parent, name).await?;
+        if new.kind != FileKind::File || new.inode == old.inode {
+            return Ok(());
+        }
+        self.wait_until_stored(new.inode).await
+    }
+
+    async fn wait_until_stored(&self, inode: InodeId) -> Result<(), FsError> {
+        let files = &self.shared.files;
+        let page = self.namespace.content(inode, 0).await?;
+        if page.extents.iter().all(|extent| extent.segment.is_logged()) && !page.more {
+            return Ok(());
+        }
+        let sessions = files.unstored_sessions().await?;
+        let segments = files.segments_to_check(page, &sessions).await?;
+        let mut pause = LOOK_PAUSE_FIRST;
+        let mut last_state = None;
+        let mut advanced = Instant::now();
+        loop {
+            let state = files.upload_state(segments.clone(), &sessions).await?;
+            if last_state.replace(state) != Some(state) {
+                advanced = Instant::now();
+            }
+            match state {
+                UploadState::Stored => return Ok(()),
+                UploadState::Lost => return Err(lost_bytes()),
+                UploadState::Awaited(_) if advanced.elapsed() > UPLOAD_STALL_MAX => {
+                    let detail = "the machine that has staged this file does not upload it; the old file stays";
+                    tracing::warn!(file = self.namespace.path(inode), "a rename fails because {detail}");
+                    return Err(FsError::unavailable(detail));
+                }
+                _ if self.meta().is_given_up() => return Err(Errno::EINTR.into()),
+                _ => tokio::time::sleep(pause).await,
+            }
+            pause = LOOK_PAUSE_MAX.min(2 * pause);
+        }
     }
 
     async fn upload_state_of_names(

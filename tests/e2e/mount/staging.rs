@@ -2,15 +2,17 @@
 //! nothing.
 
 use std::fs;
+use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{Command, Output};
 
 use pando_tests::bytes::seeded;
 use pando_tests::needs;
-use pando_tests::pando::{DEADLINE, binary, run, scratch, text, wait_for};
+use pando_tests::pando::{DEADLINE, binary, run, scratch, text, wait_exit, wait_for};
 use pando_tests::route::UPLOADED_BYTES;
 
 use crate::failures::faults::SmallDisk;
+use crate::mount::interrupts::{end_with, waiting};
 use crate::sharing::single_server::SingleServer;
 
 fn pando(verb: &str, argument: &str) -> Output {
@@ -167,4 +169,27 @@ fn full_staging_and_cache_disk_causes_no_error() {
         assert!(fs::read(&path).unwrap() == data);
     }
     assert!(flush(&path).status.success());
+}
+
+#[test]
+fn rename_of_a_staged_file_over_a_stored_one_waits_for_its_upload() {
+    needs::pando();
+    let folder = scratch();
+    let mut setup = SingleServer::start(1);
+    setup.add_mount(&["--staging", folder.path().to_str().unwrap(), "--staged", "/"]);
+    fs::write(setup.mount(0).join("last.ckpt"), seeded(1, 2 << 20)).unwrap();
+    let away = setup.objects().with_extension("away");
+    fs::rename(setup.objects(), &away).unwrap();
+    fs::write(setup.mount(1).join("new.tmp"), seeded(2, 3 << 20)).unwrap();
+    fs::rename(setup.mount(1).join("new.tmp"), setup.mount(1).join("last.tmp")).unwrap();
+
+    let script = "exec mv $0/last.tmp $0/last.ckpt";
+    assert_eq!(end_with(libc::SIGTERM, &mut waiting(script, setup.mount(1))).signal(), Some(libc::SIGTERM));
+    let mut renaming = waiting(script, setup.mount(1));
+    assert_eq!(fs::metadata(setup.mount(0).join("last.ckpt")).unwrap().len(), 2 << 20);
+    fs::rename(&away, setup.objects()).unwrap();
+    assert!(wait_exit(&mut renaming, "the rename", DEADLINE).success());
+    setup.kill_mount(1);
+    drop(folder);
+    assert!(fs::read(setup.mount(0).join("last.ckpt")).unwrap() == seeded(2, 3 << 20));
 }
