@@ -13,6 +13,7 @@ mod machine;
 mod members;
 mod private_files;
 mod publishing;
+mod publishing_races;
 mod races;
 mod registers;
 
@@ -38,11 +39,12 @@ fn scenario(name: &str) -> Scenario {
     let outages = Scenario { faults: Fault::OUTAGES.to_vec(), rounds: 5, ..Scenario::default() };
     let all = Scenario { faults: [Fault::OUTAGES, Fault::LOSSES].concat(), rounds: 8, may_lose: true, ..outages };
     match name {
-        "outages" | "races" => outages,
+        "outages" | "races" | "publishing_races" => outages,
         "hours" => Scenario { faults: vec![Fault::HoursOfSilence], rounds: 1, ..all },
         "level_3" => Scenario { level: Some(FeatureLevel(3)), ..all },
         "all" => all,
         "other_publisher" => Scenario { faults: Fault::REPORTED.to_vec(), publishes_elsewhere: true, ..all },
+        "cut_off_writer" => Scenario { publishes_elsewhere: true, forbids_async_close: true, ..all },
         "running_mounts" => Scenario { stays_mounted: true, ..all },
         "checkpoints" => {
             let others =
@@ -63,6 +65,9 @@ pub async fn run_scenario(name: &str, world: Arc<World>) {
     let job = Job::start(world, scenario(name)).await;
     if name == "races" {
         return tokio::time::timeout(4 * TIMEOUT, races::run_all(&job)).await.expect("a race ends");
+    }
+    if name == "publishing_races" {
+        return tokio::time::timeout(8 * TIMEOUT, publishing_races::run_all(&job)).await.expect("a race ends");
     }
     if name.ends_with("checkpoints") {
         let training = Training::default();
@@ -133,8 +138,11 @@ fn acknowledged_data_appears_once_after_hours_of_silence() {
 #[test]
 fn no_machine_publishes_the_damaged_file_of_another() {
     run_seeds("writers/other_publisher", 5);
-    // The store fails after an early close.
-    Run { scenario: "writers/other_publisher".into(), seed: 46 }.run_in_child();
+}
+
+#[test]
+fn no_machine_publishes_the_damaged_file_of_one_that_is_cut_off() {
+    run_seeds("writers/cut_off_writer", 4);
 }
 
 #[test]
@@ -160,6 +168,11 @@ fn unknown_outcome_at_level_3_is_an_error_and_no_guess() {
 #[test]
 fn commits_and_locks_stay_right_in_rare_orders_of_events() {
     run_seeds("writers/races", 2);
+}
+
+#[test]
+fn good_file_is_replaced_only_by_a_whole_one_in_rare_orders_of_events() {
+    run_seeds("writers/publishing_races", 2);
 }
 
 #[test]

@@ -8,7 +8,7 @@ use pando_types::file_lock::{Flavour, LAST_BYTE, Lock, Owner};
 use pando_types::{FsError, InodeId, SessionId};
 use tokio::time::{Instant, sleep};
 
-use super::machine::Machine;
+use super::machine::{Machine, crashed};
 
 const READ: OpenMode = OpenMode {
     read: true,
@@ -111,8 +111,20 @@ impl SimFile<'_> {
         }
     }
 
+    /// Closes a descriptor that `dup` or `fork` has made of this one.
+    pub async fn close_copy(&self) -> Result<(), FsError> {
+        let inode = self.inode;
+        let flush = |client: Client, handle| async move { client.flush_until_reported(inode, handle, || false).await };
+        let mut result = Err(crashed());
+        // The kernel sends the request again to a successor.
+        while result == Err(crashed()) {
+            result = self.call("close", flush).await;
+        }
+        result
+    }
+
     pub async fn close(self) -> Result<(), FsError> {
-        let result = self.call("close", |client, handle| async move { client.flush(handle).await }).await;
+        let result = self.close_copy().await;
         let release = |client: Client, handle| {
             self.machine.handles.borrow_mut().remove(&handle);
             async move {

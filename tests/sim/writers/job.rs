@@ -11,7 +11,7 @@ use tokio::time::sleep;
 
 use super::faults::Fault;
 use super::file::SimFile;
-use super::machine::Machine;
+use super::machine::{Machine, MachineOptions};
 use crate::final_checks;
 use crate::world::{TIMEOUT, World};
 
@@ -26,6 +26,8 @@ pub struct Scenario {
     pub level: Option<FeatureLevel>,
     /// A file is renamed by another machine than its writer.
     pub publishes_elsewhere: bool,
+    /// With that option a `close` promises nothing, so a mount that is cut off can hide a loss.
+    pub forbids_async_close: bool,
     pub mostly_stages: bool,
     /// The machines form a cache group, and keep second copies of their staged data.
     pub has_group: bool,
@@ -54,13 +56,21 @@ pub async fn create(machine: &Machine, parent: InodeId, text: &str, node: NewNod
     machine.call(|client| async move { Ok(client.create(create).await?.inode) }).await
 }
 
+fn random_options(world: &World, scenario: &Scenario) -> MachineOptions {
+    MachineOptions {
+        sync_names: world.random.one_in(4),
+        async_close: world.random.one_in(3) && !scenario.forbids_async_close,
+        ..MachineOptions::default()
+    }
+}
+
 impl Job {
     pub async fn start(world: Arc<World>, scenario: Scenario) -> Job {
         *world.program.lock().unwrap() = scenario.level.unwrap_or(FeatureLevel::NEWEST);
         // Most of a run's time goes to Raft, which other scenarios test.
         let nodes = if world.seed.is_multiple_of(4) { 3 } else { 1 };
         world.start_cluster(nodes, world.random.between(1, 3) as usize).await;
-        let observer = Machine::boot(&world, "observer", false, None).await;
+        let observer = Machine::boot(&world, "observer", random_options(&world, &scenario)).await;
         let mut directories = Vec::new();
         for number in 0..4 {
             let node = NewNode::Directory { slot: InodeId::ROOT.slot() };
@@ -70,7 +80,8 @@ impl Job {
         let mut machines = Vec::new();
         for name in ["a", "b", "c"] {
             let has_staging = world.random.below(4) < if scenario.mostly_stages { 3 } else { 1 };
-            machines.push(Machine::boot(&world, name, has_staging, group.clone()).await);
+            let options = MachineOptions { has_staging, group: group.clone(), ..random_options(&world, &scenario) };
+            machines.push(Machine::boot(&world, name, options).await);
         }
         Job { world, scenario, machines, observer, directories, last_number: Cell::new(0), has_ended: Cell::new(false) }
     }

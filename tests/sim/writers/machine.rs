@@ -9,15 +9,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use pando_client::change_record::{ChangeCause, ChangeRecord};
 use pando_client::mount_state::MountState;
 use pando_client::{
     BUFFER_BYTES_MIN, CacheGroupConfig, Client, ClientConfig, HandleId, InheritedHandle, Keeper, Meta, Pool, Staging,
 };
 use pando_segments::{Store, StoreFaults, StoreRetryPolicy};
+use pando_types::command::RenameMode;
 use pando_types::{FsError, InodeId};
 use tokio::sync::{RwLock, watch};
 use tokio::time::sleep;
 
+use super::job::name;
 use super::link::Link;
 use super::members::GroupNetwork;
 use crate::net::MOUNT;
@@ -40,6 +43,20 @@ pub struct Machine {
     requests: RwLock<()>,
 }
 
+#[derive(Clone, Copy)]
+pub struct DirectoryEntry {
+    pub parent: InodeId,
+    pub name: &'static str,
+}
+
+#[derive(Default)]
+pub struct MachineOptions {
+    pub sync_names: bool,
+    pub async_close: bool,
+    pub has_staging: bool,
+    pub group: Option<Arc<GroupNetwork>>,
+}
+
 /// The stand-in caches nothing.
 struct NoCache;
 
@@ -50,16 +67,12 @@ impl Keeper for NoCache {
 }
 
 impl Machine {
-    /// Mounts with random options.
-    pub async fn boot(world: &Arc<World>, name: &str, has_staging: bool, group: Option<Arc<GroupNetwork>>) -> Machine {
+    pub async fn boot(world: &Arc<World>, name: &str, options: MachineOptions) -> Machine {
+        let MachineOptions { sync_names, async_close, has_staging, group } = options;
         let name = format!("{MOUNT}-{name}");
         let random = &world.random;
-        let mut config = ClientConfig {
-            memory_max: Some(BUFFER_BYTES_MIN),
-            sync_names: random.one_in(4),
-            async_close: random.one_in(3),
-            ..ClientConfig::default()
-        };
+        let mut config =
+            ClientConfig { memory_max: Some(BUFFER_BYTES_MIN), sync_names, async_close, ..ClientConfig::default() };
         if has_staging {
             // The servers record the path, so it must be the same in each run.
             std::env::set_current_dir(&world.dir).unwrap();
@@ -99,9 +112,19 @@ impl Machine {
         let task = supervisor.spawn("request", Box::pin(request(client)) as BoxFuture<'static, _>);
         tokio::select! {
             biased;
-            _ = process.changed() => Err(FsError::unavailable("the mount has crashed")),
+            _ = process.changed() => Err(crashed()),
             result = task => result.unwrap(),
         }
+    }
+
+    /// As `mv`. A mount saves the progress of such a request for its successor.
+    pub async fn rename(&self, from: DirectoryEntry, to: DirectoryEntry) -> Result<(), FsError> {
+        self.call(move |client| async move {
+            let record = ChangeRecord::new(client.mount_state(), ChangeCause::Request(0));
+            let client = client.recording(record);
+            client.rename(from.parent, &name(from.name), to.parent, &name(to.name), RenameMode::Replace).await.map(drop)
+        })
+        .await
     }
 
     pub fn check_no_reboot(&self, reboots: u32) -> Result<(), FsError> {
@@ -194,6 +217,10 @@ impl Machine {
         }
         Ok(())
     }
+}
+
+pub fn crashed() -> FsError {
+    FsError::unavailable("the mount has crashed")
 }
 
 fn reopen(state: &MountState) -> MountState {

@@ -2,12 +2,13 @@
 //!
 //! Oracle: the model is always whole.
 
-use pando_types::command::{NewNode, RenameMode};
+use pando_client::OpenMode;
+use pando_types::command::NewNode;
 use pando_types::{Errno, FsError, InodeId};
 
 use super::file::{SimFile, WRITE, read_file};
 use super::job::{Job, create, name};
-use super::machine::Machine;
+use super::machine::{DirectoryEntry, Machine};
 
 const MODEL: &str = "model";
 const TEMPORARY: &str = "model.tmp";
@@ -30,7 +31,8 @@ impl PublishedModel {
         let random = &job.world.random;
         let reboots = machine.reboots.get();
         let from = job.new_directory(machine, self.directory).await?;
-        let file = SimFile::open(machine, create(machine, from, TEMPORARY, NewNode::File).await?, WRITE).await?;
+        let mode = OpenMode { append: random.one_in(4), ..WRITE };
+        let file = SimFile::open(machine, create(machine, from, TEMPORARY, NewNode::File).await?, mode).await?;
         let half = half(*random.pick(&[8, 8, 4000, 4000, 20_000, 20_000, 600_000]));
         let mut written = Ok(());
         for offset in [0, half.len() as u64] {
@@ -42,11 +44,8 @@ impl PublishedModel {
         machine.check_no_reboot(reboots)?;
 
         let publisher = if job.scenario.publishes_elsewhere { &job.observer } else { machine };
-        let to = self.directory;
-        let renamed = publisher.call(move |client| async move {
-            client.rename(from, &name(TEMPORARY), to, &name(MODEL), RenameMode::Replace).await
-        });
-        renamed.await?;
+        let temporary = DirectoryEntry { parent: from, name: TEMPORARY };
+        publisher.rename(temporary, DirectoryEntry { parent: self.directory, name: MODEL }).await?;
         self.check(job).await
     }
 

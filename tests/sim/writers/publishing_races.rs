@@ -1,0 +1,211 @@
+//! A temporary file is renamed over a good one, in orders of events that random faults rarely
+//! produce. The writer ignores the result of `close`.
+
+use std::time::Duration;
+
+use futures::future::try_join_all;
+use pando_client::OpenMode;
+use pando_segments::{Fault, StoreOperation};
+use pando_types::command::NewNode;
+use pando_types::{Errno, InodeId};
+use tokio::time::{sleep, timeout};
+
+use super::file::{SimFile, WRITE, read_file};
+use super::job::{Job, create, name};
+use super::link::LinkState;
+use super::machine::{DirectoryEntry, Machine, MachineOptions};
+use crate::world::TIMEOUT;
+
+/// Too large for the log, and small enough for `--async-close`.
+const MODEL_BYTES: usize = 600_000;
+const OLD: u8 = 1;
+const NEW: u8 = 2;
+const BEYOND_A_DEADLINE: Duration = Duration::from_secs(45);
+
+pub async fn run_all(job: &Job) {
+    let plain = Machine::boot(&job.world, "plain", MachineOptions::default()).await;
+    for link in [LinkState::Down, LinkState::LosesAnswers, LinkState::DelaysChanges] {
+        close_while_cut_off(job, &plain, link).await;
+    }
+    for outage_seconds in 58..68 {
+        closes_queue_up_in_an_outage(job, &plain, Duration::from_secs(outage_seconds)).await;
+    }
+    for append in [false, true] {
+        close_fails_and_a_copy_of_the_descriptor_saves(job, &plain, append).await;
+    }
+    for is_replaced in [false, true] {
+        rename_without_an_answer(job, &plain, is_replaced).await;
+    }
+
+    let options = MachineOptions { async_close: true, ..MachineOptions::default() };
+    let hasty = Machine::boot(&job.world, "hasty", options).await;
+    for fault in [Fault::Refuse, Fault::Throttle] {
+        store_fails_after_an_early_close(job, &hasty, fault).await;
+        file_is_rewritten_after_an_early_close(job, &hasty, fault).await;
+    }
+
+    let options = MachineOptions { has_staging: true, ..MachineOptions::default() };
+    let staging = Machine::boot(&job.world, "staging", options).await;
+    for loses_disk in [false, true] {
+        staged_file_replaces_a_stored_one(job, &staging, loses_disk).await;
+    }
+}
+
+/// A good model, and an open temporary file with the unsaved data of its successor.
+struct Save<'a> {
+    file: SimFile<'a>,
+    names: SaveNames,
+}
+
+#[derive(Clone, Copy)]
+struct SaveNames {
+    temporary: DirectoryEntry,
+    model: DirectoryEntry,
+}
+
+async fn begin_save<'a>(job: &Job, machine: &'a Machine, mode: OpenMode) -> Save<'a> {
+    let parent = job.new_directory(machine, job.directories[0]).await.unwrap();
+    let open = async |name, mode| {
+        SimFile::open(machine, create(machine, parent, name, NewNode::File).await.unwrap(), mode).await.unwrap()
+    };
+    let old = open("model", OpenMode { staged: false, ..WRITE }).await;
+    old.write(0, &vec![OLD; MODEL_BYTES]).await.unwrap();
+    old.sync().await.unwrap();
+    old.close().await.unwrap();
+    let file = open("model.tmp", mode).await;
+    file.sync().await.unwrap();
+    file.write(0, &vec![NEW; MODEL_BYTES]).await.unwrap();
+    let temporary = DirectoryEntry { parent, name: "model.tmp" };
+    Save { file, names: SaveNames { temporary, model: DirectoryEntry { parent, name: "model" } } }
+}
+
+impl SaveNames {
+    async fn publish(self, machine: &Machine) -> Result<(), Errno> {
+        machine.rename(self.temporary, self.model).await.map_err(|error| error.errno)
+    }
+
+    async fn model(self, job: &Job) -> InodeId {
+        job.observer.client().lookup(self.model.parent, &name(self.model.name)).await.unwrap().inode
+    }
+
+    async fn assert_model_is(self, job: &Job, byte: u8) {
+        let content = read_file(&job.observer, self.model(job).await).await.unwrap();
+        assert!(content == vec![byte; MODEL_BYTES], "the model has {} bytes of {:?}", content.len(), content.first());
+    }
+}
+
+/// The `close` waits, so nobody learns too early that the file is finished.
+async fn close_while_cut_off(job: &Job, machine: &Machine, link: LinkState) {
+    let Save { file, names } = begin_save(job, machine, WRITE).await;
+    machine.link.set(link);
+    let outage = async {
+        sleep(3 * BEYOND_A_DEADLINE).await;
+        machine.link.set(LinkState::Up);
+    };
+    let save = async {
+        file.close().await.ok();
+        let is_published = names.publish(&job.observer).await.is_ok();
+        names.assert_model_is(job, if is_published { NEW } else { OLD }).await;
+    };
+    futures::join!(outage, save);
+}
+
+/// Whenever the outage ends, no `close` returns the error that it has met before.
+async fn closes_queue_up_in_an_outage(job: &Job, machine: &Machine, outage: Duration) {
+    let parent = job.directories[1];
+    let mut files = Vec::new();
+    for _ in 0..6 {
+        let inode = create(machine, parent, &job.unique().to_string(), NewNode::File).await.unwrap();
+        files.push(SimFile::open(machine, inode, WRITE).await.unwrap());
+        files.last().unwrap().write(0, &[NEW; 20_000]).await.unwrap();
+    }
+    machine.link.set(LinkState::Down);
+    let repair = async {
+        sleep(outage).await;
+        machine.link.set(LinkState::Up);
+    };
+    let (closed, ()) = futures::join!(try_join_all(files.into_iter().map(SimFile::close)), repair);
+    assert!(closed.is_ok(), "after {outage:?}: {closed:?}");
+}
+
+/// The file is damaged from the failed `close` on, although no data is dropped.
+async fn close_fails_and_a_copy_of_the_descriptor_saves(job: &Job, machine: &Machine, append: bool) {
+    let Save { file, names } = begin_save(job, machine, OpenMode { append, ..WRITE }).await;
+    machine.store_faults.inject(StoreOperation::Put, Fault::Refuse, u32::MAX);
+    file.close_copy().await.unwrap_err();
+    assert_eq!(names.publish(&job.observer).await, Err(Errno::EIO));
+    machine.store_faults.clear();
+    file.close().await.unwrap();
+    names.publish(&job.observer).await.unwrap();
+    names.assert_model_is(job, NEW).await;
+}
+
+/// The shard keeps the replaced file for the mount, which has to find that out.
+async fn rename_without_an_answer(job: &Job, machine: &Machine, is_replaced: bool) {
+    let Save { file, names } = begin_save(job, machine, WRITE).await;
+    file.close().await.unwrap();
+    let old = names.model(job).await;
+    machine.link.set(LinkState::LosesAnswers);
+    assert_eq!(names.publish(machine).await, Err(Errno::EIO));
+    machine.link.set(LinkState::Up);
+    if is_replaced {
+        machine.crash(Duration::ZERO).await;
+    }
+    sleep(BEYOND_A_DEADLINE).await;
+    names.assert_model_is(job, NEW).await;
+    let meta = job.observer.client().meta().clone();
+    meta.collect(TIMEOUT).await.unwrap();
+    assert_eq!(meta.getattr(old).await.unwrap_err().errno, Errno::ENOENT, "the replaced file stays");
+}
+
+/// A busy store keeps the commit running for longer than a recall waits.
+async fn store_fails_after_an_early_close(job: &Job, machine: &Machine, fault: Fault) {
+    let Save { file, names } = begin_save(job, machine, WRITE).await;
+    machine.store_faults.inject(StoreOperation::Put, fault, u32::MAX);
+    file.close().await.unwrap();
+    assert_eq!(names.publish(&job.observer).await, Err(Errno::EIO), "{fault:?}");
+    machine.store_faults.clear();
+    sleep(2 * BEYOND_A_DEADLINE).await;
+    names.publish(&job.observer).await.unwrap();
+    names.assert_model_is(job, NEW).await;
+}
+
+/// The late data does not overwrite the newer content.
+async fn file_is_rewritten_after_an_early_close(job: &Job, machine: &Machine, fault: Fault) {
+    let Save { file, names } = begin_save(job, machine, WRITE).await;
+    let inode = file.inode;
+    machine.store_faults.inject(StoreOperation::Put, fault, u32::MAX);
+    file.close().await.unwrap();
+    // The lookup recalls the delegation.
+    names.model(job).await;
+    let rewritten = SimFile::open(&job.observer, inode, OpenMode { truncate: true, ..WRITE }).await.unwrap();
+    rewritten.write(0, b"newer").await.unwrap();
+    rewritten.sync().await.unwrap();
+    rewritten.close().await.unwrap();
+    assert!(read_file(machine, inode).await.unwrap() == b"newer", "the first writer reads its old data: {fault:?}");
+    machine.store_faults.clear();
+    sleep(2 * BEYOND_A_DEADLINE).await;
+    assert!(read_file(&job.observer, inode).await.unwrap() == b"newer", "{fault:?}");
+    let synced = machine.call(move |client| async move { client.sync_directory(names.model.parent).await });
+    assert_eq!(synced.await.unwrap_err().errno, Errno::EIO, "the dropped data is not reported");
+}
+
+/// One of the two files can always be read.
+async fn staged_file_replaces_a_stored_one(job: &Job, machine: &Machine, loses_disk: bool) {
+    let Save { file, names } = begin_save(job, machine, WRITE).await;
+    machine.store_faults.inject(StoreOperation::Put, Fault::Refuse, u32::MAX);
+    file.close().await.unwrap();
+    let mut renamed = Box::pin(names.publish(machine));
+    let early = timeout(BEYOND_A_DEADLINE, &mut renamed).await;
+    if loses_disk {
+        drop(renamed);
+        machine.reboot(true).await;
+        return names.assert_model_is(job, OLD).await;
+    }
+    machine.store_faults.clear();
+    if early.is_err() {
+        renamed.await.unwrap();
+    }
+    machine.reboot(true).await;
+    names.assert_model_is(job, NEW).await;
+}
