@@ -17,7 +17,6 @@ pub(super) mod writeback;
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
@@ -82,7 +81,7 @@ impl Files {
 
     /// Whether the bytes of a failed commit are all still here, and only a server was missing.
     fn is_worth_a_retry(&self, file: &OpenFile, error: &FsError) -> bool {
-        let has_bytes = file.with(|state| !state.is_clean() && !state.is_lost());
+        let has_bytes = file.query(|state| !state.is_clean() && !state.is_lost());
         has_bytes && error.errno == Errno::EIO && !self.table.is_orphan(file.inode)
     }
 
@@ -91,8 +90,9 @@ impl Files {
     /// file.
     fn close_later(self: &Arc<Self>, file: &Arc<OpenFile>) -> bool {
         let inode = file.inode;
-        let is_private = self.async_close && !file.is_failing() && self.metadata.delegated_attr(inode).is_some();
-        if !is_private || !file.with(|state| !state.is_lost() && state.is_small()) || self.may_be_refused(file) {
+        let is_private = self.async_close && self.metadata.delegated_attr(inode).is_some();
+        let is_sound = |state: &FileState| !state.is_failing() && !state.is_lost() && state.is_small();
+        if !is_private || !file.query(is_sound) || self.may_be_refused(file) {
             return false;
         }
         let Ok(permit) = self.closed.clone().try_acquire_owned() else { return false };
@@ -116,7 +116,7 @@ impl Files {
             let mut pause = RETRY_PAUSE_MIN;
             while let Some(files) = files.upgrade() {
                 let is_done = files.table.is_orphan(inode) || files.commit_closed_file(&file).await.is_ok();
-                match files.table.finish_close(inode, file.with(|state| state.is_lost())) {
+                match files.table.finish_close(inode, file.query(|state| state.is_lost())) {
                     Some(AfterClose::Orphan) => return files.orphans.release(inode),
                     Some(_) => return,
                     None if is_done => {}
@@ -136,7 +136,7 @@ impl Files {
     async fn commit_closed_file(self: &Arc<Self>, file: &Arc<OpenFile>) -> Result<(), FsError> {
         let mut commit = pin!(self.commit_batched(file));
         let committed = tokio::time::timeout(EARLY_CLOSE_TIME_MAX, &mut commit).await;
-        if !matches!(committed, Ok(Ok(()))) && !file.with(|state| state.is_abandoned()) {
+        if !matches!(committed, Ok(Ok(()))) && !file.query(|state| state.is_abandoned()) {
             Box::pin(self.report_before_error(file.inode, true)).await;
         }
         match committed {
@@ -187,12 +187,12 @@ impl Files {
 
     async fn commit_and_report(self: &Arc<Self>, file: &Arc<OpenFile>) -> Result<(), FsError> {
         // Its loss is recorded, so an unmount need not wait for its shard.
-        if file.with(|state| state.is_abandoned()) {
+        if file.query(|state| state.is_abandoned()) {
             return Ok(());
         }
         // An earlier failure is not reported if this attempt may still save all bytes.
         if !self.table.is_closing(file.inode)
-            && let Err(error) = file.report_failure(&file.reported_by_name)
+            && let Some(error) = file.with(FileState::report_by_name)
             && !self.is_worth_a_retry(file, &error)
         {
             return Err(error);
@@ -202,7 +202,7 @@ impl Files {
         }
         let result = self.commit(file).await;
         if result.is_err() {
-            file.reported_by_name.fetch_max(file.failures(), Ordering::AcqRel);
+            file.with(FileState::report_by_name);
         }
         result
     }
@@ -223,7 +223,7 @@ impl Files {
     /// Commits an inode if it has uncommitted attributes.
     pub(crate) async fn commit_attributes(self: &Arc<Self>, inode: InodeId) -> Result<(), FsError> {
         match self.table.find(inode) {
-            Some(file) if file.with(|state| state.has_pending_attributes()) => self.commit(&file).await,
+            Some(file) if file.query(|state| state.has_pending_attributes()) => self.commit(&file).await,
             _ => Ok(()),
         }
     }
@@ -289,7 +289,7 @@ impl Files {
             self.settle_commit(file).await?;
             self.check_fence(file)?;
             self.report_loss(file.inode).await.inspect_err(|error| self.server_failed(file, error))?;
-            if attempt > 0 || file.with(|state| state.inline_lacks_base(inline_max)) {
+            if attempt > 0 || file.query(|state| state.inline_lacks_base(inline_max)) {
                 self.refresh_base(file).await.inspect_err(|error| self.server_failed(file, error))?;
             }
             self.check_not_overtaken(file)?;
@@ -299,7 +299,7 @@ impl Files {
                     tokio::time::sleep(APPEND_INTERVAL).await;
                     continue;
                 }
-                CommitStep::Packed(prepared) if file.is_staged.load(Ordering::Relaxed) => {
+                CommitStep::Packed(prepared) if file.query(FileState::may_stage) => {
                     self.submit(file, prepared, CommitQueue::Staged).await
                 }
                 CommitStep::Packed(prepared) => self.submit(file, prepared, CommitQueue::Packed).await,
@@ -321,7 +321,7 @@ impl Files {
 
     /// Drops the changes of a closed file if another client has changed it since.
     pub(super) fn check_not_overtaken(&self, file: &OpenFile) -> Result<(), FsError> {
-        if !self.async_close || !file.with(|state| state.is_overtaken()) {
+        if !self.async_close || !file.query(|state| state.is_overtaken()) {
             return Ok(());
         }
         if self.metadata.delegated_attr(file.inode).is_some() {
@@ -353,14 +353,14 @@ impl Files {
             all_stored &= Wait::Store.during(block.wait_for_upload()).await == BlockStatus::Stored;
         }
         if !all_stored {
-            return Err(file.last_failure()); // The upload has recorded the error.
+            return Err(file.query(FileState::last_failure)); // The upload has recorded the error.
         }
         self.make_room(file).await;
         loop {
             let Some(prepared) = file.with(|state| state.prepare_commit(&scope, None)) else { return Ok(()) };
             let last = prepared.blocks.last().map_or(u64::MAX, |b| b.sequence);
             self.submit(file, prepared, CommitQueue::Plain).await?;
-            let left = file.with(|state| state.sealed_blocks().iter().any(|b| b.sequence <= scope.sequence));
+            let left = file.query(|state| state.sealed_blocks().iter().any(|b| b.sequence <= scope.sequence));
             if !left || last >= scope.sequence {
                 return Ok(());
             }
@@ -391,13 +391,12 @@ impl Files {
                 file.with(|state| state.apply_commit(attr, &content));
                 let inline = match content {
                     CommitContent::Inline(bytes) => Some(bytes),
-                    CommitContent::AppendedInline(_) => file.with(|state| state.committed_inline()),
+                    CommitContent::AppendedInline(_) => file.query(|state| state.committed_inline()),
                     _ => None,
                 };
                 if let Some(bytes) = inline {
                     self.inline_mover.enqueue(file.inode, version, bytes);
                 }
-                file.recovered();
                 return Ok(());
             }
             // Another client committed first. The caller retries on top of the new content.

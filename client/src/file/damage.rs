@@ -82,7 +82,7 @@ impl Files {
             return true;
         }
         let file = self.table.find(inode);
-        if file.as_ref().is_some_and(|file| file.with(|state| state.unanswered().is_some())) {
+        if file.as_ref().is_some_and(|file| file.query(|state| state.unanswered().is_some())) {
             return false;
         }
         let files = self.clone();
@@ -103,7 +103,7 @@ impl Files {
     async fn report_unsaved_byte(&self, file: &OpenFile) -> Result<(), FsError> {
         for _ in 0..UNSAVED_REPORTS_MAX {
             // After a loss the shard has got the dropped ranges instead.
-            let Some(change) = file.with(|state| state.unsaved_byte()) else {
+            let Some(change) = file.query(|state| state.unsaved_byte()) else {
                 return self.report_loss(file.inode).await;
             };
             match self.record_damage(file.inode, change).await {
@@ -124,15 +124,15 @@ impl Files {
         if self.losses.error_of(file.inode).is_some() {
             return Ok(true);
         }
-        let is_possible =
-            file.with(|state| state.size() == size && state.version() > FIRST_VERSION && state.pending_cut().is_none());
+        let is_possible = file
+            .query(|state| state.size() == size && state.version() > FIRST_VERSION && state.pending_cut().is_none());
         Ok(is_possible && Box::pin(self.is_damaged(file.inode)).await?)
     }
 
     /// The error of a file that still lacks bytes which this client has lost. Another client may
     /// have repaired or removed it since.
     pub(crate) async fn loss_of(&self, inode: InodeId) -> Result<Option<FsError>, FsError> {
-        let is_abandoned = || self.table.with(inode, |file| file.with(|state| state.is_abandoned())) == Some(true);
+        let is_abandoned = || self.table.with(inode, |file| file.query(|state| state.is_abandoned())) == Some(true);
         if self.losses.error_of(inode).is_some() && is_abandoned() {
             return Ok(Some(lost_bytes()));
         }
@@ -184,7 +184,7 @@ impl Files {
 
     async fn record_lost_segment(&self, inode: InodeId, segment: SegmentId) -> Result<(), FsError> {
         // The open file comes first, because a commit moves its ranges from there to the servers.
-        let uncommitted = self.table.with(inode, |file| file.with(|state| state.ranges_in(segment)));
+        let uncommitted = self.table.with(inode, |file| file.query(|state| state.ranges_in(segment)));
         let mut ranges = uncommitted.unwrap_or_default();
         let mut page = self.metadata.content(inode, 0).await?;
         loop {

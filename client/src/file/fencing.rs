@@ -38,7 +38,7 @@ impl Files {
     /// Ends what a lost lock has left behind, and fetches the writes of the last holder.
     pub(crate) async fn prepare_for_lock(&self, inode: InodeId) -> Result<(), FsError> {
         if let Some(file) = self.table.find(inode)
-            && file.with(|state| state.fence().is_some())
+            && file.query(|state| state.fence().is_some())
         {
             let _commit_lock = file.committing.lock().await;
             self.settle_commit(&file).await?;
@@ -51,7 +51,7 @@ impl Files {
     pub(crate) async fn commit_before_unlock(self: &Arc<Self>, inode: InodeId) -> Result<(), FsError> {
         let Some(file) = self.table.find(inode).filter(|file| !file.is_clean()) else { return Ok(()) };
         match self.commit(&file).await {
-            Err(error) if file.with(|state| !state.is_clean() && state.fence().is_some()) => Err(error),
+            Err(error) if file.query(|state| !state.is_clean() && state.fence().is_some()) => Err(error),
             // The handles report a loss.
             _ => Ok(()),
         }

@@ -1,19 +1,19 @@
-//! One open file: the state that all handles of an inode share, and the failures to report to them.
+//! One open file: runs the steps of its state machine, and saves what a successor needs of it.
 //!
 //! Invariants: the state is never locked across an await, and at most one commit is in progress.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use pando_metaclient::mount_state::{MountState, Saved, StateKind, StateRecord};
+use pando_types::InodeId;
 use pando_types::request::Content;
-use pando_types::{FsError, InodeId};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
 use crate::cache::admission::Admission;
 use crate::cache::local::{ContentId, LocalCopy, PartialCopy};
-use crate::file::losses::{Losses, lost_bytes};
+use crate::file::losses::Losses;
 use crate::file::read::prefetch::ReadStreams;
 use crate::file::state::FileState;
 use crate::file::state::phase::Fencing;
@@ -29,18 +29,10 @@ pub(crate) struct OpenFile {
     pub(crate) local: Mutex<Option<CachedCopy>>,
     /// Set at the first miss in the local cache.
     pub(crate) admission: Mutex<Option<Admission>>,
-    /// The file's bytes may be committed while they are only on the staging disk.
-    pub(crate) is_staged: AtomicBool,
     /// The file may have bytes in an imported object, which a write must copy first.
     pub(crate) is_imported: AtomicBool,
     /// The blocks that a read fetches stay in spare memory.
     pub(crate) keeps_blocks: bool,
-    failure: Mutex<Option<FsError>>,
-    failures: AtomicU64,
-    /// The number of the last failure that was reported to an operation by name (rename, link).
-    pub(crate) reported_by_name: AtomicU64,
-    /// There was a failure, and no write or successful commit since. Write-back skips such a file.
-    failing: AtomicBool,
     /// Whether this file is counted in `uncommitted`.
     counted: AtomicBool,
     /// The number of the client's files that have uncommitted changes.
@@ -101,19 +93,19 @@ impl OpenFile {
             streams: Mutex::default(),
             local: Mutex::default(),
             admission: Mutex::default(),
-            is_staged: AtomicBool::new(false),
             is_imported: AtomicBool::new(false),
             keeps_blocks: false,
-            failure: Mutex::default(),
-            failures: AtomicU64::new(0),
-            reported_by_name: AtomicU64::new(0),
-            failing: AtomicBool::new(false),
             counted: AtomicBool::new(false),
             uncommitted,
             mount_state,
             losses,
             record: Mutex::default(),
         }
+    }
+
+    /// Looks at the state, without a step.
+    pub(crate) fn query<T>(&self, look: impl FnOnce(&FileState) -> T) -> T {
+        look(&self.lock())
     }
 
     /// Runs one step of the state machine, and records its result for this client and a successor.
@@ -200,55 +192,8 @@ impl OpenFile {
         !self.counted.load(Ordering::Relaxed)
     }
 
-    /// The number of failures so far.
-    pub(crate) fn failures(&self) -> u64 {
-        self.failures.load(Ordering::Acquire)
-    }
-
-    /// Records a failed upload or commit. Every handle reports it once.
-    pub(crate) fn fail(&self, error: &FsError) {
-        self.postpone(error);
-        self.failures.fetch_add(1, Ordering::AcqRel);
-    }
-
-    /// Records a failure that no handle reports. The next commit tries again.
-    pub(crate) fn postpone(&self, error: &FsError) {
-        *self.failure.lock() = Some(error.clone());
-        self.failing.store(true, Ordering::Release);
-    }
-
-    /// A commit succeeded, so operations by name need not report earlier failures.
-    pub(crate) fn recovered(&self) {
-        self.reported_by_name.fetch_max(self.failures(), Ordering::AcqRel);
-        self.clear_failing();
-    }
-
-    /// Allows write-back again after a failure.
-    pub(crate) fn clear_failing(&self) {
-        self.failing.store(false, Ordering::Release);
-    }
-
-    /// Whether there was a failure, and no write or successful commit since.
-    pub(crate) fn is_failing(&self) -> bool {
-        self.failing.load(Ordering::Acquire)
-    }
-
     pub(crate) fn is_committing(&self) -> bool {
         self.committing.try_lock().is_err()
-    }
-
-    /// Returns the last failure if its number is higher than `reported`, and updates `reported`.
-    pub(crate) fn report_failure(&self, reported: &AtomicU64) -> Result<(), FsError> {
-        let failures = self.failures();
-        if reported.fetch_max(failures, Ordering::AcqRel) < failures {
-            return Err(self.last_failure());
-        }
-        Ok(())
-    }
-
-    pub(crate) fn last_failure(&self) -> FsError {
-        let failure = self.failure.lock();
-        failure.clone().unwrap_or_else(lost_bytes)
     }
 
     /// The last handle is closed, so the changes that are still uncommitted are lost.
@@ -256,8 +201,7 @@ impl OpenFile {
         if !has_name {
             self.losses.forget(self.inode);
         } else if !self.is_clean() {
-            let error = self.last_failure();
-            self.with(|state| state.record_loss(error));
+            self.with(|state| state.record_loss(state.last_failure()));
         }
         *self.record.lock() = FileRecord { is_final: true, ..FileRecord::default() };
     }

@@ -124,7 +124,7 @@ impl Files {
                 check_kind(page.attr.kind)?;
                 let (file, _) = self.table.file(inode, || self.new_file(page.attr.clone(), false));
                 file.insert_first_page(&page);
-                if self.async_close && file.with(|state| state.may_be_overtaken()) {
+                if self.async_close && file.query(|state| state.may_be_overtaken()) {
                     // The reader must not begin with bytes that are about to be dropped.
                     let _commit_lock = file.committing.lock().await;
                     self.check_not_overtaken(&file).ok();
@@ -136,7 +136,7 @@ impl Files {
             self.prepare_for_writer(&file).await?;
         }
         if mode.truncate {
-            file.with(|state| state.check_no_lost_lock())?;
+            file.query(|state| state.check_no_lost_lock())?;
             self.empty(&file, mode.kill_privileges).await?;
         }
         Ok(self.opened(guard, file, mode))
@@ -144,7 +144,7 @@ impl Files {
 
     /// Drops changes that are abandoned or have lost their lock, before new ones can join them.
     async fn prepare_for_writer(&self, file: &OpenFile) -> Result<(), FsError> {
-        if file.with(|state| state.is_abandoned()) {
+        if file.query(|state| state.is_abandoned()) {
             let _commit_lock = file.committing.lock().await;
             self.settle_commit(file).await?;
         }
@@ -193,10 +193,10 @@ impl Files {
 
     fn opened(&self, mut guard: OpenGuard<'_>, file: Arc<OpenFile>, mode: OpenMode) -> Opened {
         guard.inode = None;
-        file.is_staged.fetch_or(mode.staged, Ordering::Relaxed);
         let inode = file.inode;
         let directory = if mode.write { self.metadata.directory(inode) } else { None };
         let (attr, version) = file.with(|state| {
+            state.wants_staging |= mode.staged;
             state.directory = directory.or(state.directory);
             (state.attr(), state.version())
         });
@@ -223,12 +223,12 @@ impl Files {
         };
         let file = handle.file.clone();
         let inode = file.inode;
-        let has_changes = handle.mode.write && !file.is_clean() && !file.is_failing();
+        let has_changes = handle.mode.write && !file.is_clean() && !file.query(FileState::is_failing);
         if has_changes && !self.table.is_orphan(inode) && !self.table.is_closing(inode) {
             // The failure is logged. There is no handle left to report it to.
             let _ = Box::pin(self.commit(&file)).await;
         }
-        if file.is_failing() && self.table.if_last_open(inode, || file.with(FileState::abandon)) {
+        if file.query(FileState::is_failing) && self.table.if_last_open(inode, || file.with(FileState::abandon)) {
             self.commit_after_close(&file, None);
         }
         if !file.is_clean() {
@@ -246,18 +246,20 @@ impl Files {
             return self.server_failed(file, error);
         }
         self.log_failure(file, error);
-        file.fail(error);
+        file.with(|state| state.fail(error));
     }
 
     /// Records a failed call to the servers. An outage that has lost no bytes is not reported to
     /// later calls, because the error would end a program whose file can still be saved.
     pub(super) fn server_failed(&self, file: &OpenFile, error: &FsError) {
         self.log_failure(file, error);
-        if error.kind == ErrorKind::Unavailable && !file.with(|state| state.is_lost()) {
-            file.postpone(error);
-        } else {
-            file.fail(error);
-        }
+        file.with(|state| {
+            if error.kind == ErrorKind::Unavailable && !state.is_lost() {
+                state.postpone(error);
+            } else {
+                state.fail(error);
+            }
+        });
     }
 
     fn log_failure(&self, file: &OpenFile, error: &FsError) {
@@ -305,7 +307,7 @@ impl Files {
         // A copy of an imported file must outlive the original bucket.
         let is_shareable = from.mode.read && !from.file.is_imported.load(Ordering::Acquire);
         // A clone is no commit, so no fence would stop it.
-        let is_unfenced = to.file.with(|state| state.fence().is_none() && state.check_not_fenced(to.id).is_ok());
+        let is_unfenced = to.file.query(|state| state.fence().is_none() && state.check_not_fenced(to.id).is_ok());
         let is_allowed = is_shareable && is_unfenced && to.mode.write && !to.mode.append && to.file.is_clean();
         (is_allowed && source != target && source.slot() == target.slot()).then_some((source, target))
     }
@@ -366,7 +368,7 @@ impl Files {
 
     /// See [`crate::Client::handle_attr`].
     pub(crate) fn attr(&self, id: HandleId) -> Result<Attr, FsError> {
-        self.handle(id).map(|handle| handle.file.with(|state| state.attr()))
+        self.handle(id).map(|handle| handle.file.query(|state| state.attr()))
     }
 
     /// The id of the newest handle.

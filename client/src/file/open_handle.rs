@@ -8,6 +8,7 @@ use pando_types::FsError;
 
 use crate::file::handle::{HandleId, OpenMode};
 use crate::file::open_file::OpenFile;
+use crate::file::state::FileState;
 use crate::use_counters::UseCounter;
 
 pub(crate) struct FileHandle {
@@ -25,7 +26,7 @@ pub(crate) struct FileHandle {
 impl FileHandle {
     /// Failures from before the open are not reported through the new handle.
     pub(crate) fn new(id: HandleId, file: Arc<OpenFile>, mode: OpenMode) -> FileHandle {
-        let reported = AtomicU64::new(file.failures());
+        let reported = AtomicU64::new(file.query(FileState::failure_count));
         FileHandle {
             id,
             file,
@@ -53,13 +54,19 @@ impl FileHandle {
 
     /// Returns the file's last failure, unless this handle has reported it already.
     pub(crate) fn report_failure(&self) -> Result<(), FsError> {
-        self.file.report_failure(&self.reported)
+        self.file.query(|state| self.report_failure_of(state))
+    }
+
+    /// Like [`Self::report_failure`], within a step.
+    pub(crate) fn report_failure_of(&self, state: &FileState) -> Result<(), FsError> {
+        let count = state.failure_count();
+        if self.reported.fetch_max(count, Ordering::Relaxed) < count { Err(state.last_failure()) } else { Ok(()) }
     }
 
     /// Passes `result` on. If it is an error, the file's failures so far count as reported.
     pub(crate) fn mark_reported<T>(&self, result: Result<T, FsError>) -> Result<T, FsError> {
         if result.is_err() {
-            self.reported.fetch_max(self.file.failures(), Ordering::Relaxed);
+            self.report_failure().ok();
         }
         result
     }

@@ -147,7 +147,7 @@ impl Files {
         let (begun, mut failed) = (Instant::now(), None);
         loop {
             let parts = self.plan(file, offset, length).await?;
-            let version = file.with(|state| state.version());
+            let version = file.query(|state| state.version());
             self.prefetch(file, offset, length, since.is_some());
             match self.fetch_parts(file, parts, since).await {
                 Ok(bytes) => return Ok(bytes),
@@ -230,7 +230,7 @@ impl Files {
     ) -> Result<T, FsError> {
         let (begun, mut pages) = (Instant::now(), 0);
         while pages < PAGES_PER_READ_MAX {
-            match file.with(|state| (!state.is_behind()).then(|| look(state))) {
+            match file.query(|state| (!state.is_behind()).then(|| look(state))) {
                 None if begun.elapsed() > CHANGING_TIME_MAX => break,
                 None => tokio::time::sleep(COMMIT_INTERVAL).await,
                 Some(Ok(found)) => return Ok(found),
@@ -377,7 +377,7 @@ impl Files {
         let range = part.segment_offset..part.segment_offset + part.length;
         let read = SegmentRead { segment, range: range.clone(), is_near_end: false, is_direct };
         // A whole extent at the start of a segment that is not known yet is mostly alone there.
-        if range.start == 0 && self.segments.block(segment, 0).is_none() && file.with(|state| ends_extent(state, part))
+        if range.start == 0 && self.segments.block(segment, 0).is_none() && file.query(|state| ends_extent(state, part))
         {
             let fetched = self.segments.fetch(SegmentRead { is_near_end: true, ..read.clone() }).await?;
             if fetched.bytes.len() as u64 >= range.end {

@@ -81,7 +81,7 @@ impl Files {
         if is_uploading && !self.segments.can_spill() {
             return false;
         }
-        let dirtiest = self.table.uncommitted().into_iter().max_by_key(|file| file.with(|state| state.dirty_bytes()));
+        let dirtiest = self.table.uncommitted().into_iter().max_by_key(|file| file.query(|state| state.dirty_bytes()));
         let Some(file) = dirtiest else { return false };
         let sealed = file.with(|state| state.seal_all());
         let any = !sealed.is_empty();

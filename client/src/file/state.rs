@@ -17,6 +17,7 @@ pub(super) mod commit;
 mod content;
 pub(super) mod dirty;
 mod early_close;
+mod failures;
 mod fence;
 mod lost;
 pub(super) mod pending;
@@ -37,6 +38,7 @@ use pando_types::{Attr, Extent, InodeId, Timestamp};
 use crate::file::losses::LossEvent;
 use crate::file::state::content::{CommittedRange, ContentMap};
 use crate::file::state::dirty::{DirtyMap, PAGE_BYTES, block_of};
+use crate::file::state::failures::Failures;
 use crate::file::state::pending::PendingChange;
 use crate::file::state::phase::{ActiveCommit, Fencing, Setback, UnfinishedAppend};
 use crate::file::state::sealed::{BlockPiece, SealedBlock, SealedMap};
@@ -86,6 +88,7 @@ pub(crate) struct FileState {
     /// See [`FileState::abandon`].
     is_abandoned: bool,
     fencing: Fencing,
+    failures: Failures,
     sequence: u64,
     /// When the oldest and newest uncommitted changes were made.
     pub(crate) changed: Option<(Instant, Instant)>,
@@ -97,6 +100,8 @@ pub(crate) struct FileState {
     version_at_close: Option<u64>,
     /// The offset from which a stream is sealed in large blocks.
     pub(crate) large_blocks_from: u64,
+    /// A handle has asked for staging. See [`FileState::may_stage`].
+    pub(crate) wants_staging: bool,
 }
 
 impl FileState {
@@ -119,12 +124,14 @@ impl FileState {
             setback: None,
             is_abandoned: false,
             fencing: Fencing::default(),
+            failures: Failures::default(),
             sequence: 0,
             changed: None,
             events: Vec::new(),
             directory: None,
             version_at_close: None,
             large_blocks_from: SMALL_BLOCKS_UNTIL,
+            wants_staging: false,
         }
     }
 
@@ -151,6 +158,11 @@ impl FileState {
     /// Whether a truncation to zero is pending. Other clients see the old content until the commit.
     pub(crate) fn is_replacing(&self) -> bool {
         self.attr.size > 0 && self.pending.cut == Some(0)
+    }
+
+    /// Whether bytes may be committed while only the staging disk has them.
+    pub(crate) fn may_stage(&self) -> bool {
+        self.wants_staging
     }
 
     /// The offset from which the next commit drops the committed content.
@@ -261,6 +273,7 @@ impl FileState {
         let end = offset + data.len() as u64;
         self.dirty.write(offset, data, grant);
         self.pending.write(end, now, kill_privileges);
+        self.failures.is_current = false;
         self.events.push(LossEvent::Replaced(offset..end));
     }
 

@@ -6,7 +6,6 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use futures::future::try_join_all;
@@ -183,7 +182,7 @@ impl Files {
         }
         for handle in &inherited.handles {
             if inherited.can_continue(handle) {
-                file.is_staged.fetch_or(handle.mode.staged, Ordering::Relaxed);
+                file.with(|state| state.wants_staging |= handle.mode.staged);
                 self.handles.insert(handle.id, Arc::new(FileHandle::new(handle.id, file.clone(), handle.mode)));
             } else {
                 self.break_handle(handle);

@@ -160,12 +160,12 @@ impl Files {
         part: WritePart<'_>,
         mut grant: MemoryGrant,
     ) -> Result<StepResult, FsError> {
-        handle.report_failure()?;
         let WritePart { data, kill_privileges, .. } = part;
         let (length, append) = (data.len() as u64, handle.mode.append);
         handle.file.with(|state| {
+            handle.report_failure_of(state)?;
             if state.is_lost() {
-                return Err(handle.file.last_failure());
+                return Err(state.last_failure());
             }
             state.check_not_fenced(handle.id)?;
             if !append && state.continues_refused(handle.id, part.offset) {
@@ -201,7 +201,6 @@ impl Files {
                 state.write(offset, data, grant.split(need), now(), kill_privileges);
             }
             state.touch(Instant::now());
-            handle.file.clear_failing();
             count(&self.segments.traffic.written, data.len());
             Ok(StepResult::Done(state.seal_full(offset, end)))
         })

@@ -20,7 +20,7 @@ const UNKNOWN: &str = "the servers no longer know whether the last writes arrive
 impl Files {
     /// Ends the file's unanswered commit, if it has one. The caller holds the commit lock.
     pub(crate) async fn settle_commit(&self, file: &OpenFile) -> Result<(), FsError> {
-        if let Some(receipt) = file.with(|state| state.unanswered().cloned()) {
+        if let Some(receipt) = file.query(|state| state.unanswered().cloned()) {
             Box::pin(self.ask_and_apply(file, receipt)).await.inspect_err(|error| self.server_failed(file, error))?;
         }
         file.with(|state| state.drop_abandoned());
@@ -29,7 +29,6 @@ impl Files {
 
     async fn ask_and_apply(&self, file: &OpenFile, receipt: CommitReceipt) -> Result<(), FsError> {
         let fate = self.metadata.commit_fate(file.inode, receipt).await?;
-        let is_applied = matches!(fate, FileFate::Applied(_));
         let error = if fate == FileFate::Unknown { FsError::unavailable(UNKNOWN) } else { lost_bytes() };
         // The attributes in a stored reply are as old as the outage.
         let page = match self.metadata.content(file.inode, 0).await {
@@ -43,8 +42,6 @@ impl Files {
         });
         if is_lost {
             self.failed(file, &error);
-        } else if is_applied {
-            file.recovered();
         }
         Ok(())
     }
@@ -73,7 +70,7 @@ impl Files {
         let Some(file) = self.table.find(inode) else { return Ok(()) };
         let commit_lock = file.committing.lock().await;
         // Others must not see a replacement that has begun since.
-        let is_due = file.with(|state| state.unanswered().is_some() && state.pending_cut() != Some(0));
+        let is_due = file.query(|state| state.unanswered().is_some() && state.pending_cut() != Some(0));
         self.settle_commit(&file).await?;
         drop(commit_lock);
         if is_due && self.table.is_open(inode) { self.commit(&file).await } else { Ok(()) }

@@ -28,8 +28,8 @@ impl Files {
     /// The files that are due for write-back: their changes are too old or too many, and no commit
     /// is running.
     pub(crate) fn due_for_writeback(&self, now: Instant) -> Vec<Arc<OpenFile>> {
-        let is_due = |state: &mut FileState| match state.changed {
-            _ if state.is_lost() => false,
+        let is_due = |state: &FileState| match state.changed {
+            _ if state.is_lost() || state.is_failing() => false,
             _ if state.needs_commit() => true,
             Some((first, _)) if state.is_replacing() => now.duration_since(first) > REPLACING_TIME_MAX,
             Some((first, last)) => {
@@ -37,16 +37,16 @@ impl Files {
             }
             None => false,
         };
-        let files = self.table.uncommitted().into_iter().filter(|f| !f.is_failing() && !f.is_committing());
-        files.filter(|f| f.with(is_due) && !self.table.is_orphan(f.inode)).collect()
+        let files = self.table.uncommitted().into_iter().filter(|f| !f.is_committing());
+        files.filter(|f| f.query(is_due) && !self.table.is_orphan(f.inode)).collect()
     }
 
     /// While memory is short, retries the blocks whose upload or commit has failed.
     fn retry_failed_blocks(self: &Arc<Self>) {
         if self.budget.is_short() {
             for file in self.table.uncommitted() {
-                let mut blocks = file.with(|state| state.sealed_blocks());
-                let is_failing = file.is_failing() && !file.is_committing();
+                let mut blocks = file.query(|state| state.sealed_blocks());
+                let is_failing = file.query(FileState::is_failing) && !file.is_committing();
                 blocks.retain(|block| match block.status() {
                     BlockStatus::Failed => true,
                     BlockStatus::Idle => is_failing,

@@ -32,7 +32,7 @@ impl Files {
     /// Records a read, and starts the fetches that the policies choose. `is_direct` reads get
     /// nothing from the reads of other files.
     pub(super) fn prefetch(self: &Arc<Self>, file: &Arc<OpenFile>, offset: u64, length: u64, is_direct: bool) {
-        let file_bytes = file.with(|state| state.size());
+        let file_bytes = file.query(|state| state.size());
         let is_far = self.segments.store.is_far();
         let mut window_max = self.look_ahead_bytes(file.inode);
         if !is_far {
@@ -60,14 +60,14 @@ impl Files {
 
     /// Returns the offset up to which the range is taken care of.
     fn prefetch_range(self: &Arc<Self>, file: &OpenFile, range: Range<u64>, is_direct: bool) -> u64 {
-        let (extents, known_end) = file.with(|state| stored_extents(state, range.clone()));
+        let (extents, known_end) = file.query(|state| stored_extents(state, range.clone()));
         // A logged segment is mostly not in the store.
         for extent in extents.into_iter().filter(|extent| !extent.segment.is_logged()) {
             let end = extent.segment_offset + extent.length;
             let mut at = extent.segment_offset;
             while at < end {
                 let to = end.min(at - at % FETCH_BYTES + FETCH_BYTES);
-                let is_last = at == 0 && to == end && file.with(|state| ends_extent(state, extent));
+                let is_last = at == 0 && to == end && file.query(|state| ends_extent(state, extent));
                 let request = ChunkRequest {
                     segment: extent.segment,
                     range: at..to,
@@ -85,7 +85,7 @@ impl Files {
     }
 
     fn prefetch_neighbours(self: &Arc<Self>, file: &OpenFile, bytes_max: u64) {
-        let (extents, _) = file.with(|state| stored_extents(state, 0..state.size()));
+        let (extents, _) = file.query(|state| stored_extents(state, 0..state.size()));
         let [extent] = extents[..] else { return };
         if extent.segment.is_foreign() || extent.segment.is_logged() || self.has_shared_copy(file, extent) {
             return;

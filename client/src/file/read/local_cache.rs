@@ -75,7 +75,7 @@ impl Files {
         // Inode numbers in snapshots are only valid in this process, but the cache outlives it.
         let inode = Some(self.metadata.live_inode(file.inode)).filter(|inode| !is_snapshot_inode(*inode))?;
         // One lock covers both reads. A commit between them would give new bytes the old version.
-        file.with(|state| {
+        file.query(|state| {
             let is_committed = state.is_clean() && !state.is_lost();
             is_committed.then(|| ContentId::of_file(inode, state.version(), state.size()))
         })
@@ -118,7 +118,7 @@ impl Files {
     /// The cached copy of a segment that this file shares with other small files. Returns `None` if
     /// the file is not cached by segment.
     pub(super) fn shared_copy(&self, file: &OpenFile, segment: SegmentId) -> Option<Arc<PartialCopy>> {
-        let is_cached = self.is_cached_by_segment(file.with(|state| state.size()));
+        let is_cached = self.is_cached_by_segment(file.query(|state| state.size()));
         let cache = self.local.as_ref().filter(|_| is_cached)?;
         let content = ContentId::of_segment(segment);
         cache.begin(content, Admission::IF_FREE).or_else(|| cache.begin(content, self.admission(cache, file)))

@@ -32,6 +32,7 @@ impl FileState {
     pub(crate) fn append(&mut self, data: &[u8], grant: MemoryGrant, now: Timestamp, kill_privileges: bool) {
         self.dirty.write(self.size(), data, grant);
         self.pending.append(data.len() as u64, now, kill_privileges);
+        self.failures.is_current = false;
     }
 
     /// Records that a handle has appended `bytes`. `continues` means that its next bytes belong to

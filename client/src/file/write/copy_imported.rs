@@ -37,7 +37,7 @@ impl Files {
         if !file.is_imported.load(Ordering::Acquire) {
             return Ok(());
         }
-        let kept = file.with(|state| state.pending_cut()).unwrap_or(u64::MAX);
+        let kept = file.query(|state| state.pending_cut()).unwrap_or(u64::MAX);
         if kept > 0 {
             let copied = Box::pin(self.copy_in(file.inode, kept)).await;
             file.with(|state| state.forget_content());

@@ -38,12 +38,12 @@ impl Files {
         }
         self.copy_imported(&handle.file).await?;
         if mode & PUNCH_HOLE != PUNCH_HOLE {
-            self.check_space(end.saturating_sub(offset.max(handle.file.with(|state| state.size())))).await?;
+            self.check_space(end.saturating_sub(offset.max(handle.file.query(|state| state.size())))).await?;
             self.check_quota(&handle.file, offset, length).await?;
         }
         loop {
             let done = handle.file.with(|state| match state.is_lost() {
-                true => Err(handle.file.last_failure()),
+                true => Err(state.last_failure()),
                 false => state.check_not_fenced(id).and_then(|()| allocate(state, mode, offset, end)),
             });
             if done? {

@@ -24,7 +24,7 @@ fn range(state: &FileState, offset: Option<u64>, length: u64) -> (u64, u64) {
 }
 
 fn is_known_to_fit(file: &OpenFile, account: &ProjectAccount, offset: Option<u64>, length: u64) -> bool {
-    let may_grow = file.with(|state| {
+    let may_grow = file.query(|state| {
         let (from, to) = range(state, offset, length);
         state.may_grow(from, to)
     });
@@ -32,7 +32,7 @@ fn is_known_to_fit(file: &OpenFile, account: &ProjectAccount, offset: Option<u64
 }
 
 fn growth_min(file: &OpenFile, offset: Option<u64>, length: u64) -> u64 {
-    file.with(|state| {
+    file.query(|state| {
         let (from, to) = range(state, offset, length);
         state.growth_min(from, to)
     })
@@ -98,7 +98,7 @@ impl Files {
         }
         // The usage must not include a commit whose bytes still count as growth.
         let _commit_lock = file.committing.lock().await;
-        if self.refresh(file.inode).await.is_err() || file.with(|state| state.unanswered().is_some()) {
+        if self.refresh(file.inode).await.is_err() || file.query(|state| state.unanswered().is_some()) {
             return assume(account);
         }
         self.release_held_orphans().await;
@@ -140,7 +140,7 @@ impl Files {
     /// blocks cannot be tried twice.
     pub(crate) async fn make_room(&self, file: &OpenFile) {
         if self.metadata.has_projects() && self.orphans.is_holding() && self.may_be_refused(file) {
-            let growth_max = file.with(|state| state.attr().allocated);
+            let growth_max = file.query(|state| state.attr().allocated);
             if self.metadata.room(file.inode, 0).await.is_ok_and(|room| room.is_some_and(|room| room < growth_max)) {
                 self.release_held_orphans().await;
             }

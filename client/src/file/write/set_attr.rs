@@ -14,6 +14,7 @@ use crate::file::Files;
 use crate::file::handle::HandleId;
 use crate::file::open_file::OpenFile;
 use crate::file::open_handle::FileHandle;
+use crate::file::state::FileState;
 
 /// The result of trying to add a change of attributes to an open file.
 enum SetResult {
@@ -64,7 +65,7 @@ impl Files {
         is_damaged: bool,
     ) -> Result<SetResult, FsError> {
         if size.is_some() {
-            file.with(|state| state.check_no_lost_lock())?;
+            file.query(|state| state.check_no_lost_lock())?;
         }
         let by_handle = size.is_some() && handle.is_some();
         if file.is_clean() && !by_handle {
@@ -73,18 +74,22 @@ impl Files {
         if size.is_some_and(|size| size > FILE_BYTES_MAX) {
             return Err(FsError::user(Errno::EFBIG));
         }
-        if file.with(|state| state.is_abandoned()) {
+        if file.query(|state| state.is_abandoned()) {
             return Ok(SetResult::AfterCommit);
         }
         if size != Some(0) {
             handle.map_or(Ok(()), |h| h.report_failure())?;
             // The result depends on whether the unanswered commit was applied.
-            if file.with(|state| state.unanswered().is_some()) {
+            if file.query(|state| state.unanswered().is_some()) {
                 return Ok(SetResult::AfterCommit);
             }
             // A file that has lost bytes commits nothing until it is truncated to zero.
-            if file.with(|state| state.is_lost()) {
-                return if size.is_some() { Err(file.last_failure()) } else { Ok(SetResult::SendToServer) };
+            if file.query(|state| state.is_lost()) {
+                return if size.is_some() {
+                    Err(file.query(FileState::last_failure))
+                } else {
+                    Ok(SetResult::SendToServer)
+                };
             }
         }
         file.with(|state| {

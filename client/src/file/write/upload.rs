@@ -7,7 +7,6 @@
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use pando_segments::{SegmentError, Writer};
@@ -17,6 +16,7 @@ use super::MEMORY_WAIT_MAX;
 use crate::file::Files;
 use crate::file::losses::lost_bytes;
 use crate::file::open_file::OpenFile;
+use crate::file::state::FileState;
 use crate::file::state::sealed::{BlockStatus, SealedBlock, SegmentLocation};
 use crate::file::transfers::TransferPermit;
 use crate::memory::budget::Purpose;
@@ -69,7 +69,7 @@ impl Files {
             // The block was spilled, and its last upload from the disk failed.
             return self.finish_spilled(block).await;
         };
-        let is_staged = file.is_staged.load(Ordering::Relaxed);
+        let is_staged = file.query(FileState::may_stage);
         let mut permit = self.upload_permit(block.length, !is_staged).await;
         let id = self.metadata.segment_id(file.inode).await?;
         let mut claim = self.segments.claims.claim(id);
@@ -116,7 +116,7 @@ impl Files {
             }
             object => object?,
         };
-        if file.is_staged.load(Ordering::Relaxed) {
+        if file.query(FileState::may_stage) {
             self.segments.stage(&mut claim, object, vec![file.inode]).await?;
         } else {
             self.segments.put(&claim, object).await?;
