@@ -23,14 +23,34 @@ impl Saved for SavedClaim {
     const KIND: StateKind = StateKind::SegmentClaim;
 }
 
-pub(crate) type ClaimQueue = Mutex<BTreeMap<SegmentId, StateRecord>>;
+#[derive(Default)]
+pub(crate) struct ClaimQueue {
+    pub(crate) segments: Mutex<BTreeMap<SegmentId, StateRecord>>,
+    added: Notify,
+}
+
+impl ClaimQueue {
+    pub(crate) fn push(&self, id: SegmentId, record: Option<StateRecord>) {
+        let Some(record) = record else { return };
+        let mut segments = self.segments.lock();
+        if segments.len() < QUEUED_MAX {
+            segments.insert(id, record);
+            self.added.notify_one();
+        }
+    }
+
+    pub(crate) async fn wait_for_entry(&self) {
+        while self.segments.lock().is_empty() {
+            self.added.notified().await;
+        }
+    }
+}
 
 #[derive(Default)]
 pub(crate) struct SegmentClaims {
     state: MountState,
     /// No commit has named these.
     pub(crate) unused: ClaimQueue,
-    pub(crate) unused_added: Notify,
     /// A file may refer to these.
     pub(crate) abandoned: ClaimQueue,
 }
@@ -71,21 +91,12 @@ impl SegmentClaim {
 
     /// No commit has named the segment.
     pub(crate) fn delete(mut self) {
-        enqueue(&self.claims.unused, self.id, self.record.take());
-        self.claims.unused_added.notify_one();
+        self.claims.unused.push(self.id, self.record.take());
     }
 }
 
 impl Drop for SegmentClaim {
     fn drop(&mut self) {
-        enqueue(&self.claims.abandoned, self.id, self.record.take());
-    }
-}
-
-pub(crate) fn enqueue(queue: &ClaimQueue, id: SegmentId, record: Option<StateRecord>) {
-    let Some(record) = record else { return };
-    let mut queue = queue.lock();
-    if queue.len() < QUEUED_MAX {
-        queue.insert(id, record);
+        self.claims.abandoned.push(self.id, self.record.take());
     }
 }

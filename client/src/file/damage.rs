@@ -242,8 +242,13 @@ impl Files {
 
 /// Reports the losses that no call has reported, until [`Files`] is dropped.
 pub(super) async fn run(worker: Worker, files: Weak<Files>) {
+    let Some(losses) = files.upgrade().map(|files| files.losses.clone()) else { return };
+    // A staging disk does not announce its losses.
+    let has_staging = files.upgrade().is_some_and(|files| files.segments.staging.is_some());
     loop {
-        worker.pause(REPORT_INTERVAL).await;
+        if has_staging || worker.wait(losses.wait_for_entry()).await.is_some() {
+            worker.pause(REPORT_INTERVAL).await;
+        }
         let Some(files) = files.upgrade() else { return };
         let round = async {
             files.record_staging_losses().await;

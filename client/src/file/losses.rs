@@ -14,6 +14,7 @@ use pando_types::damage::LOST_RANGES_MAX;
 use pando_types::{Attr, FsError, InodeId, RangeSet, Timestamp};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
 
 use crate::file::handle::HandleId;
 
@@ -143,6 +144,7 @@ pub(crate) struct Losses {
     files: Mutex<BTreeMap<InodeId, LossEntry>>,
     /// The length of `files`, so that calls take no lock while nothing is lost.
     count: AtomicUsize,
+    added: Notify,
     revisions: AtomicU64,
     /// Held during a report, which no other change of the file may overtake.
     reporting: Mutex<BTreeMap<InodeId, Weak<tokio::sync::Mutex<()>>>>,
@@ -170,8 +172,20 @@ impl Losses {
                 entry.reported_record = record;
             }
         }
-        self.count.store(files.len(), Ordering::Release);
+        self.publish_count(files.len());
         Ok(())
+    }
+
+    fn publish_count(&self, count: usize) {
+        if self.count.swap(count, Ordering::AcqRel) == 0 {
+            self.added.notify_one();
+        }
+    }
+
+    pub(super) async fn wait_for_entry(&self) {
+        while self.is_empty() {
+            self.added.notified().await;
+        }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -203,7 +217,7 @@ impl Losses {
             }
             self.state.save(&mut entry.record, || entry.file.clone());
         }
-        self.count.store(files.len(), Ordering::Release);
+        self.publish_count(files.len());
     }
 
     /// Records in which directory a file was found, since another client may have moved it.
