@@ -444,8 +444,8 @@ impl Client {
         self.namespace.rmdir(parent, name).await
     }
 
-    /// Moves a name atomically, after committing the bytes of the moved files. With a staging
-    /// folder, a file that replaces another one is uploaded first.
+    /// Moves a name atomically, after committing the bytes of the moved files. A staged file
+    /// that replaces another one is uploaded first.
     pub async fn rename(
         &self,
         parent: InodeId,
@@ -467,7 +467,7 @@ impl Client {
         let (old, new) = (name.clone(), new_name.clone());
         let rename = Rename { parent, name: old, new_parent, new_name: new, mode, unheld: None };
         let renamed = self
-            .with_room(|| self.namespace.rename(rename.clone()))
+            .rename_when_stored(&rename)
             .await
             .map_err(|error| explain_damage(error, || Path::new(&self.namespace.path(parent)).join(name.to_string())))
             .inspect_err(|_| self.namespace.hints().forget(parent, name))?;

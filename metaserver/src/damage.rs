@@ -6,6 +6,7 @@
 //! Invariant: a mark ends only after its file's shard has said that the file is whole or gone.
 
 pub(crate) mod audit;
+pub(crate) mod replacement;
 pub(crate) mod sweep;
 
 use std::collections::btree_map::Entry;
@@ -27,6 +28,9 @@ use crate::cross_shard::removed;
 use crate::leader::final_reply;
 use crate::node::LocalNode;
 use crate::replica::Replica;
+
+/// The limit of concurrent questions to the store.
+const CHECKS_IN_PARALLEL: usize = 32;
 
 /// Reads a slot of a shard that this node leads.
 async fn read_slot<T>(

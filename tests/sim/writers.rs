@@ -67,7 +67,7 @@ pub async fn run_scenario(name: &str, world: Arc<World>) {
         return tokio::time::timeout(4 * TIMEOUT, races::run_all(&job)).await.expect("a race ends");
     }
     if name == "publishing_races" {
-        return tokio::time::timeout(8 * TIMEOUT, publishing_races::run_all(&job)).await.expect("a race ends");
+        return tokio::time::timeout(24 * TIMEOUT, publishing_races::run_all(&job)).await.expect("a race ends");
     }
     if name.ends_with("checkpoints") {
         let training = Training::default();

@@ -5,6 +5,8 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
+use pando_metaclient::Renamed;
+use pando_types::command::{Rename, RenameMode};
 use pando_types::limits::NAMES_PER_READ_MAX;
 use pando_types::pando_attributes::UploadState;
 use pando_types::request::{ReadDir, ReadNames};
@@ -20,6 +22,9 @@ const UPLOAD_STALL_MAX: Duration = Duration::from_secs(600);
 /// The pause between two looks at an upload. It doubles up to the second value.
 const LOOK_PAUSE_FIRST: Duration = Duration::from_millis(2);
 const LOOK_PAUSE_MAX: Duration = Duration::from_millis(250);
+/// The pauses after this many refusals add up to 75 s. A store on NFS can hide an upload from the
+/// shard for a minute.
+const REFUSALS_MAX: u32 = 300;
 
 impl Client {
     /// Counts a file's committed bytes that are not in the store. Queries the store once per
@@ -60,8 +65,33 @@ impl Client {
         })
     }
 
+    /// Renames, and waits if the shard finds that another machine has yet to upload the file.
+    pub(super) async fn rename_when_stored(&self, rename: &Rename) -> Result<Renamed, FsError> {
+        let mut refusals = 0;
+        loop {
+            match self.with_room(|| self.namespace.rename(rename.clone())).await {
+                Err(error) if error.errno == Errno::EBUSY && rename.mode == RenameMode::Replace => {
+                    Box::pin(self.wait_after_refusal(rename, error, refusals)).await?;
+                }
+                renamed => return renamed,
+            }
+            refusals += 1;
+        }
+    }
+
+    async fn wait_after_refusal(&self, rename: &Rename, refusal: FsError, earlier: u32) -> Result<(), FsError> {
+        let source = self.namespace.lookup(rename.parent, &rename.name).await?;
+        if source.kind != FileKind::File || earlier == REFUSALS_MAX || self.meta().is_given_up() {
+            return Err(refusal);
+        }
+        if earlier > 0 {
+            tokio::time::sleep(LOOK_PAUSE_MAX).await;
+        }
+        self.wait_until_stored(source.inode).await
+    }
+
     /// Before a rename: the old file is given up only when the store has the new one. Otherwise the
-    /// loss of one machine would take both.
+    /// loss of one machine would take both. The shard does not check this client's own data.
     pub(super) async fn store_replacement(
         &self,
         parent: InodeId,

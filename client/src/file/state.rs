@@ -160,9 +160,11 @@ impl FileState {
         self.attr.size > 0 && self.pending.cut == Some(0)
     }
 
-    /// Whether bytes may be committed while only the staging disk has them.
+    /// Whether bytes may be committed while only the staging disk has them. Those that replace the
+    /// whole file may not, because the loss of that disk would take the old content too.
     pub(crate) fn may_stage(&self) -> bool {
-        self.wants_staging
+        let is_replacing = self.attr.size > 0 && self.all_pending().any(|pending| pending.cut == Some(0));
+        self.wants_staging && !is_replacing
     }
 
     /// The offset from which the next commit drops the committed content.

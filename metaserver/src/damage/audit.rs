@@ -17,13 +17,12 @@ use pando_types::request::{AuditExtents, AuditSegments, AuditedSegments};
 use pando_types::{Command, Extent, FeatureLevel, FsError, InodeId, SegmentId, SessionId, ShardId, SlotId};
 use tracing::error;
 
-use super::{propose, read_slot, spread_marks};
+use super::{CHECKS_IN_PARALLEL, propose, read_slot, spread_marks};
 use crate::node::LocalNode;
 
 const INTERVAL: Duration = Duration::from_secs(2);
 /// The segments or extents of one request, which must end within a node's time limit for requests.
 const PAGE_LENGTH: usize = 128;
-const CHECKS_IN_PARALLEL: usize = 32;
 
 /// Runs until it is dropped.
 pub(crate) async fn run(worker: Worker, node: Arc<LocalNode>) {

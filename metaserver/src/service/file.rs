@@ -149,6 +149,9 @@ async fn change(node: &LocalNode, caller: &Caller, epoch: MapEpoch, request: App
     if damage::may_move_marks(&leader.replica, &envelope.command) {
         Box::pin(damage::prepare_rename(node, &envelope.command)).await?;
     }
+    if let Some(rename) = damage::replacement::rename_to_check(&leader.replica, caller, &envelope.command) {
+        Box::pin(damage::replacement::check(node, caller, rename, is_retry)).await?;
+    }
     match envelope.command {
         Command::CreateSnapshot { .. } | Command::CreateUserSnapshot { .. } => {
             if !is_retry {

@@ -18,6 +18,7 @@ use crate::world::TIMEOUT;
 
 /// Too large for the log, and small enough for `--async-close`.
 const MODEL_BYTES: usize = 600_000;
+const SEVERAL_BLOCKS_BYTES: usize = 5 << 20;
 const OLD: u8 = 1;
 const NEW: u8 = 2;
 const BEYOND_A_DEADLINE: Duration = Duration::from_secs(45);
@@ -47,7 +48,9 @@ pub async fn run_all(job: &Job) {
     let options = MachineOptions { has_staging: true, ..MachineOptions::default() };
     let staging = Machine::boot(&job.world, "staging", options).await;
     for loses_disk in [false, true] {
-        staged_file_replaces_a_stored_one(job, &staging, loses_disk).await;
+        staged_file_replaces_a_stored_one(job, &staging, &staging, loses_disk).await;
+        staged_file_replaces_a_stored_one(job, &staging, &plain, loses_disk).await;
+        stored_file_is_saved_again_in_place(job, &staging, loses_disk).await;
     }
 }
 
@@ -170,6 +173,11 @@ async fn store_fails_after_an_early_close(job: &Job, machine: &Machine, fault: F
     names.assert_model_is(job, NEW).await;
 }
 
+async fn sync_directory(machine: &Machine, directory: InodeId) -> Result<(), Errno> {
+    let synced = machine.call(move |client| async move { client.sync_directory(directory).await });
+    synced.await.map_err(|error| error.errno)
+}
+
 /// The late data does not overwrite the newer content.
 async fn file_is_rewritten_after_an_early_close(job: &Job, machine: &Machine, fault: Fault) {
     let Save { file, names } = begin_save(job, machine, WRITE).await;
@@ -186,26 +194,47 @@ async fn file_is_rewritten_after_an_early_close(job: &Job, machine: &Machine, fa
     machine.store_faults.clear();
     sleep(2 * BEYOND_A_DEADLINE).await;
     assert!(read_file(&job.observer, inode).await.unwrap() == b"newer", "{fault:?}");
-    let synced = machine.call(move |client| async move { client.sync_directory(names.model.parent).await });
-    assert_eq!(synced.await.unwrap_err().errno, Errno::EIO, "the dropped data is not reported");
+    assert_eq!(sync_directory(machine, names.model.parent).await, Err(Errno::EIO), "the dropped data is not reported");
 }
 
-/// One of the two files can always be read.
-async fn staged_file_replaces_a_stored_one(job: &Job, machine: &Machine, loses_disk: bool) {
-    let Save { file, names } = begin_save(job, machine, WRITE).await;
-    machine.store_faults.inject(StoreOperation::Put, Fault::Refuse, u32::MAX);
+/// One of the two files can always be read, whichever machine renames.
+async fn staged_file_replaces_a_stored_one(job: &Job, writer: &Machine, publisher: &Machine, loses_disk: bool) {
+    let Save { file, names } = begin_save(job, writer, WRITE).await;
+    writer.store_faults.inject(StoreOperation::Put, Fault::Refuse, u32::MAX);
     file.close().await.unwrap();
-    let mut renamed = Box::pin(names.publish(machine));
+    let mut renamed = Box::pin(names.publish(publisher));
     let early = timeout(BEYOND_A_DEADLINE, &mut renamed).await;
     if loses_disk {
-        drop(renamed);
-        machine.reboot(true).await;
+        writer.reboot(true).await;
+        if early.is_err() {
+            renamed.await.unwrap_err();
+        }
         return names.assert_model_is(job, OLD).await;
     }
-    machine.store_faults.clear();
+    writer.store_faults.clear();
     if early.is_err() {
         renamed.await.unwrap();
     }
-    machine.reboot(true).await;
+    writer.reboot(true).await;
     names.assert_model_is(job, NEW).await;
+}
+
+/// The old content stays until the store has the new one.
+async fn stored_file_is_saved_again_in_place(job: &Job, machine: &Machine, is_store_away: bool) {
+    for bytes in [MODEL_BYTES, SEVERAL_BLOCKS_BYTES] {
+        let Save { file, names } = begin_save(job, machine, WRITE).await;
+        file.close().await.unwrap();
+        let model = names.model(job).await;
+        if is_store_away {
+            machine.store_faults.inject(StoreOperation::Put, Fault::Refuse, u32::MAX);
+        }
+        let file = SimFile::open(machine, model, OpenMode { truncate: true, ..WRITE }).await.unwrap();
+        file.write(0, &vec![NEW; bytes]).await.unwrap();
+        let closed = file.close().await;
+        machine.reboot(true).await;
+        machine.store_faults.clear();
+        let content = read_file(&job.observer, model).await.expect("neither content can be read");
+        assert_eq!(closed.is_err(), is_store_away);
+        assert!(content == if is_store_away { vec![OLD; MODEL_BYTES] } else { vec![NEW; bytes] });
+    }
 }
