@@ -90,24 +90,6 @@ fn fsync_makes_the_name_of_an_empty_file_durable() {
 }
 
 #[test]
-fn directory_fsync_after_async_close_fails_until_the_store_is_back() {
-    needs::pando();
-    let mut setup = SingleServer::start(1);
-    setup.add_mount(&["--async-close"]);
-    let folder = setup.mount(1).join("new");
-    fs::create_dir(&folder).unwrap();
-    let (objects, away) = (setup.objects(), setup.objects().with_extension("away"));
-    fs::rename(&objects, &away).unwrap();
-    fs::write(folder.join("file"), seeded(1, UPLOADED_BYTES)).unwrap();
-    let sync = || fs::File::open(&folder).unwrap().sync_all();
-    assert!(sync().is_err(), "fsync must fail while the file is not stored");
-    assert!(fs::rename(&folder, setup.mount(1).join("published")).is_err(), "rename must not publish an unstored file");
-    fs::rename(&away, &objects).unwrap();
-    sync().unwrap();
-    assert_same_bytes(&fs::read(setup.mount(0).join("new/file")).unwrap(), &seeded(1, UPLOADED_BYTES));
-}
-
-#[test]
 fn attributes_are_unchanged_by_the_recall_of_a_delegation() {
     needs::pando();
     needs::root();

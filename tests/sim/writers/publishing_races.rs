@@ -44,6 +44,7 @@ pub async fn run_all(job: &Job) {
         store_fails_after_an_early_close(job, &hasty, fault).await;
         file_is_rewritten_after_an_early_close(job, &hasty, fault).await;
     }
+    directory_is_synced_after_an_early_close(job, &hasty).await;
 
     let options = MachineOptions { has_staging: true, ..MachineOptions::default() };
     let staging = Machine::boot(&job.world, "staging", options).await;
@@ -171,6 +172,25 @@ async fn store_fails_after_an_early_close(job: &Job, machine: &Machine, fault: F
     sleep(2 * BEYOND_A_DEADLINE).await;
     names.publish(&job.observer).await.unwrap();
     names.assert_model_is(job, NEW).await;
+}
+
+/// The directory's `fsync` and its rename fail until the store is back.
+async fn directory_is_synced_after_an_early_close(job: &Job, machine: &Machine) {
+    let run = job.new_directory(machine, job.directories[0]).await.unwrap();
+    let step = create(machine, run, "step", NewNode::Directory { slot: run.slot() }).await.unwrap();
+    let inode = create(machine, step, "model", NewNode::File).await.unwrap();
+    let file = SimFile::open(machine, inode, WRITE).await.unwrap();
+    file.write(0, &vec![NEW; MODEL_BYTES]).await.unwrap();
+    machine.store_faults.inject(StoreOperation::Put, Fault::Refuse, u32::MAX);
+    file.close().await.unwrap();
+    let from = DirectoryEntry { parent: run, name: "step" };
+    let to = DirectoryEntry { parent: run, name: "published" };
+    sync_directory(machine, step).await.unwrap_err();
+    machine.rename(from, to).await.unwrap_err();
+    machine.store_faults.clear();
+    sync_directory(machine, step).await.unwrap();
+    assert!(read_file(&job.observer, inode).await.unwrap() == vec![NEW; MODEL_BYTES]);
+    machine.rename(from, to).await.unwrap();
 }
 
 async fn sync_directory(machine: &Machine, directory: InodeId) -> Result<(), Errno> {
