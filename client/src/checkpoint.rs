@@ -43,6 +43,7 @@ mod manifest;
 pub mod mounted;
 #[doc(hidden)]
 pub mod order;
+mod published;
 #[doc(hidden)]
 pub mod ranks;
 #[doc(hidden)]

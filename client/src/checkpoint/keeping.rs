@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use super::clock::FileClock;
 use super::files::{CheckpointFiles, if_present, if_visible};
-use super::listing::ListedCheckpoint;
+use super::published::ListedCheckpoint;
 use super::{CheckpointState, state};
 
 const CLAIM_FILE: &str = ".pando-pruning";
