@@ -460,8 +460,6 @@ impl Client {
         self.prepare_rename(parent, name, withdraws).await?;
         if mode == RenameMode::Exchange {
             self.prepare_rename(new_parent, new_name, false).await?;
-        } else if mode == RenameMode::Replace && self.staging_folder().is_some() {
-            Box::pin(self.store_replacement(parent, name, new_parent, new_name)).await?;
         }
         self.namespace.hints().forget(new_parent, new_name);
         let (old, new) = (name.clone(), new_name.clone());

@@ -102,6 +102,9 @@ pub(crate) struct FileState {
     pub(crate) large_blocks_from: u64,
     /// A handle has asked for staging. See [`FileState::may_stage`].
     pub(crate) wants_staging: bool,
+    /// Committed content was truncated to zero while the file was open. That stays true after the
+    /// commit, which the `close` of any copy of a descriptor causes.
+    was_emptied: bool,
 }
 
 impl FileState {
@@ -132,6 +135,7 @@ impl FileState {
             version_at_close: None,
             large_blocks_from: SMALL_BLOCKS_UNTIL,
             wants_staging: false,
+            was_emptied: false,
         }
     }
 
@@ -163,8 +167,7 @@ impl FileState {
     /// Whether bytes may be committed while only the staging disk has them. Those that replace the
     /// whole file may not, because the loss of that disk would take the old content too.
     pub(crate) fn may_stage(&self) -> bool {
-        let is_replacing = self.attr.size > 0 && self.all_pending().any(|pending| pending.cut == Some(0));
-        self.wants_staging && !is_replacing
+        self.wants_staging && !self.was_emptied
     }
 
     /// The offset from which the next commit drops the committed content.
@@ -283,6 +286,7 @@ impl FileState {
     pub(crate) fn truncate(&mut self, size: u64, now: Timestamp, kill_privileges: bool) {
         self.setback.take_if(|setback| size == 0 || matches!(setback, Setback::Refused(_)));
         self.version_at_close.take_if(|_| size == 0);
+        self.was_emptied |= size == 0 && self.attr.size > 0;
         self.events.push(LossEvent::Replaced(size..u64::MAX));
         if size == self.size() && self.touches_appended(size) {
             return self.pending.write(0, now, kill_privileges);

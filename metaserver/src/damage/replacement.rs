@@ -49,7 +49,7 @@ pub(crate) fn rename_to_check<'a>(home: &Replica, caller: &Caller, command: &'a 
 /// EBUSY unless the store is known to have the data of the renamed file, or nothing is replaced.
 pub(crate) async fn check(node: &LocalNode, caller: &Caller, rename: &Rename, is_retry: bool) -> Result<(), FsError> {
     let segments = segments_in_doubt(node, caller.session, rename).await?;
-    if segments.is_empty() || inode_of(node, rename.new_parent, &rename.new_name).await?.is_none() {
+    if segments.is_empty() || !replaces_data(node, rename).await? {
         return Ok(());
     }
     let store = &node.cluster.store.opened()?;
@@ -62,6 +62,12 @@ pub(crate) async fn check(node: &LocalNode, caller: &Caller, rename: &Rename, is
     }
 }
 
+async fn replaces_data(node: &LocalNode, rename: &Rename) -> Result<bool, FsError> {
+    let Some(old) = inode_of(node, rename.new_parent, &rename.new_name).await? else { return Ok(false) };
+    let is_same = inode_of(node, rename.parent, &rename.name).await? == Some(old);
+    Ok(!is_same && content(node, old, 0).await?.is_some_and(|page| page.attr.size > 0))
+}
+
 /// The renamed file's segments that are of other sessions with staged data.
 async fn segments_in_doubt(node: &LocalNode, own: SessionId, rename: &Rename) -> Result<BTreeSet<SegmentId>, FsError> {
     let mut segments = BTreeSet::new();
@@ -72,18 +78,14 @@ async fn segments_in_doubt(node: &LocalNode, own: SessionId, rename: &Rename) ->
     let Some(file) = inode_of(node, rename.parent, &rename.name).await? else { return Ok(segments) };
     let is_listed = |id: &SegmentId| listed.as_ref().is_none_or(|listed| listed.contains(&id.session));
     let mut offset = 0;
-    loop {
-        let page = match content(node, file, offset).await {
-            // The file is gone or of another kind, and the engine decides.
-            Err(error) if error.kind == ErrorKind::User => return Ok(segments),
-            page => page?,
-        };
+    while let Some(page) = content(node, file, offset).await? {
         segments.extend(uploads_of_others(&page, own).filter(is_listed));
         match page.extents.last() {
             Some(last) if page.more => offset = last.end(),
-            _ => return Ok(segments),
+            _ => break,
         }
     }
+    Ok(segments)
 }
 
 fn uploads_of_others(page: &Content, own: SessionId) -> impl Iterator<Item = SegmentId> {
@@ -98,11 +100,16 @@ async fn unstored_sessions(node: &LocalNode) -> Result<Vec<SessionId>, FsError> 
     }
 }
 
-async fn content(node: &LocalNode, file: InodeId, offset: u64) -> Result<Content, FsError> {
+/// `None` if the inode is gone or no file. The engine then decides.
+async fn content(node: &LocalNode, file: InodeId, offset: u64) -> Result<Option<Content>, FsError> {
     let shard = node.shard_of(file.slot())?;
-    if node.leader(shard).is_ok() {
+    let page = if node.leader(shard).is_ok() {
         read_slot(node, file.slot(), |view, _| read::content(view, file, offset)).await
     } else {
         node.ask_shard(shard, ReadContent { offset }.of(file)).await
+    };
+    match page {
+        Err(error) if error.kind == ErrorKind::User => Ok(None),
+        page => page.map(Some),
     }
 }

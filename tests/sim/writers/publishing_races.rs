@@ -53,6 +53,10 @@ pub async fn run_all(job: &Job) {
         staged_file_replaces_a_stored_one(job, &staging, &plain, loses_disk).await;
         stored_file_is_saved_again_in_place(job, &staging, loses_disk).await;
     }
+    child_process_closes_the_truncated_file(job, &staging).await;
+    for publisher in [&staging, &plain] {
+        old_file_is_emptied_while_a_rename_waits(job, &staging, publisher).await;
+    }
 }
 
 /// A good model, and an open temporary file with the unsaved data of its successor.
@@ -257,4 +261,30 @@ async fn stored_file_is_saved_again_in_place(job: &Job, machine: &Machine, is_st
         assert_eq!(closed.is_err(), is_store_away);
         assert!(content == if is_store_away { vec![OLD; MODEL_BYTES] } else { vec![NEW; bytes] });
     }
+}
+
+/// That commits the truncation, so a `close` that succeeds must mean that the store has the data.
+async fn child_process_closes_the_truncated_file(job: &Job, machine: &Machine) {
+    let Save { file, names } = begin_save(job, machine, WRITE).await;
+    file.close().await.unwrap();
+    let file = SimFile::open(machine, names.model(job).await, OpenMode { truncate: true, ..WRITE }).await.unwrap();
+    file.close_copy().await.unwrap();
+    machine.store_faults.inject(StoreOperation::Put, Fault::Refuse, u32::MAX);
+    file.write(0, &vec![NEW; MODEL_BYTES]).await.unwrap();
+    file.close().await.unwrap_err();
+    machine.store_faults.clear();
+}
+
+/// The rename has nothing to protect any more, and goes on without the upload.
+async fn old_file_is_emptied_while_a_rename_waits(job: &Job, writer: &Machine, publisher: &Machine) {
+    let Save { file, names } = begin_save(job, writer, WRITE).await;
+    writer.store_faults.inject(StoreOperation::Put, Fault::Refuse, u32::MAX);
+    file.close().await.unwrap();
+    let mut renamed = Box::pin(names.publish(publisher));
+    timeout(BEYOND_A_DEADLINE, &mut renamed).await.unwrap_err();
+    let old = SimFile::open(&job.observer, names.model(job).await, OpenMode { truncate: true, ..WRITE }).await.unwrap();
+    old.close().await.unwrap();
+    timeout(BEYOND_A_DEADLINE, renamed).await.expect("the rename goes on waiting").unwrap();
+    writer.store_faults.clear();
+    names.assert_model_is(job, NEW).await;
 }

@@ -156,5 +156,6 @@ impl FileState {
             self.sequence = self.sequence.max(sequence);
         }
         self.pending = stored.pending;
+        self.was_emptied = self.is_replacing();
     }
 }
