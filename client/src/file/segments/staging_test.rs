@@ -44,19 +44,21 @@ async fn setup() -> Setup {
     Setup { server, store, faults, objects, disk, memory: 64 * MIB }
 }
 
+/// Waits until the previous client has ended its uploads, and released the lock.
+async fn open_disk(folder: &Path, bytes_max: usize) -> StagingDisk {
+    let config = Staging { folder: folder.into(), bytes_max: bytes_max as u64 };
+    loop {
+        if let Ok(disk) = StagingDisk::open(&config, "test", &MountState::default()).await {
+            return disk;
+        }
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+}
+
 impl Setup {
     async fn client(&self, disk: Option<&Path>, bytes_max: usize) -> Arc<Files> {
         let staging = match disk {
-            Some(folder) => {
-                let config = Staging { folder: folder.into(), bytes_max: bytes_max as u64 };
-                // The previous client may still hold the lock.
-                let mut opened = StagingDisk::open(&config, "test", &MountState::default()).await;
-                while opened.is_err() {
-                    tokio::time::sleep(Duration::from_millis(5)).await;
-                    opened = StagingDisk::open(&config, "test", &MountState::default()).await;
-                }
-                opened.ok()
-            }
+            Some(folder) => Some(open_disk(folder, bytes_max).await),
             None => None,
         };
         let buffers = Buffers { bytes: self.memory as u64, staging, ..Buffers::default() };
@@ -178,7 +180,7 @@ async fn lost_staging_disk_gives_eio_and_counts_lost_bytes() {
     let first = setup.staging_client().await;
     write(&first, &Random::new(3).bytes(20 * MIB)).await.unwrap();
     drop(first);
-    tokio::time::sleep(Duration::from_millis(50)).await;
+    drop(open_disk(setup.disk.path(), 1 << 30).await);
     setup.faults.clear();
     let cluster = setup.disk.path().join("test");
     while std::fs::remove_dir_all(&cluster).is_err() {}
