@@ -38,9 +38,8 @@ use pando_types::{Attr, Extent, InodeId, Timestamp};
 use crate::file::losses::LossEvent;
 use crate::file::state::content::{CommittedRange, ContentMap};
 use crate::file::state::dirty::{DirtyMap, PAGE_BYTES, block_of};
-use crate::file::state::failures::Failures;
 use crate::file::state::pending::PendingChange;
-use crate::file::state::phase::{ActiveCommit, Fencing, Setback, UnfinishedAppend};
+use crate::file::state::phase::{ActiveCommit, Failures, Fencing, Setback, UnfinishedAppend};
 use crate::file::state::sealed::{BlockPiece, SealedBlock, SealedMap};
 use crate::memory::budget::{Budget, MemoryGrant};
 

@@ -300,7 +300,7 @@ impl FileState {
         self.sealed.remove_blocks(active.sequence);
         self.set_committed(&active.pending, attr);
         self.events.push(LossEvent::Committed { is_clean: self.is_clean() });
-        self.failures.end();
+        self.end_failures();
         self.accept_version();
         if self.is_clean() {
             self.version_at_close = None;

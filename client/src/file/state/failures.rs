@@ -7,25 +7,6 @@ use pando_types::FsError;
 use crate::file::losses::lost_bytes;
 use crate::file::state::FileState;
 
-#[derive(Default)]
-pub(super) struct Failures {
-    last: Option<FsError>,
-    /// Each handle remembers how many of these it has reported.
-    count: u64,
-    /// The same for `rename`, `link` and the other calls without a handle.
-    reported_by_name: u64,
-    /// No write and no commit has succeeded since the last one. Write-back skips the file.
-    pub(super) is_current: bool,
-}
-
-impl Failures {
-    /// Calls without a handle need not report what a commit has made good.
-    pub(super) fn end(&mut self) {
-        self.reported_by_name = self.count;
-        self.is_current = false;
-    }
-}
-
 impl FileState {
     /// Records a failure that each handle reports once.
     pub(crate) fn fail(&mut self, error: &FsError) {
@@ -37,6 +18,12 @@ impl FileState {
     pub(crate) fn postpone(&mut self, error: &FsError) {
         self.failures.last = Some(error.clone());
         self.failures.is_current = true;
+    }
+
+    /// Calls without a handle need not report what a commit has made good.
+    pub(super) fn end_failures(&mut self) {
+        self.failures.reported_by_name = self.failures.count;
+        self.failures.is_current = false;
     }
 
     pub(crate) fn is_failing(&self) -> bool {

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use pando_types::SessionId;
+use pando_types::{FsError, SessionId};
 use serde::{Deserialize, Serialize};
 
 use crate::file::handle::HandleId;
@@ -64,4 +64,15 @@ pub(crate) struct LockFence {
     pub(crate) session: SessionId,
     /// False after the last unlock, while changes from before it are uncommitted.
     pub(crate) is_held: bool,
+}
+
+#[derive(Default)]
+pub(super) struct Failures {
+    pub(super) last: Option<FsError>,
+    /// Each handle remembers how many of these it has reported.
+    pub(super) count: u64,
+    /// The same for `rename`, `link` and the other calls without a handle.
+    pub(super) reported_by_name: u64,
+    /// No write and no commit has succeeded since the last one. Write-back skips the file.
+    pub(super) is_current: bool,
 }
