@@ -146,12 +146,7 @@ async fn change(node: &LocalNode, caller: &Caller, epoch: MapEpoch, request: App
         }
         slots::assign(node, &leader.replica, create)?;
     }
-    if damage::may_move_marks(&leader.replica, &envelope.command) {
-        Box::pin(damage::prepare_rename(node, &envelope.command)).await?;
-    }
-    if let Some(rename) = damage::replacement::rename_to_check(&leader.replica, caller, &envelope.command) {
-        Box::pin(damage::replacement::check(node, caller, rename, is_retry)).await?;
-    }
+    check_rename(node, &leader, caller, &envelope.command, is_retry).await?;
     match envelope.command {
         Command::CreateSnapshot { .. } | Command::CreateUserSnapshot { .. } => {
             if !is_retry {
@@ -186,6 +181,23 @@ async fn change(node: &LocalNode, caller: &Caller, epoch: MapEpoch, request: App
         }
         _ => charge::run(node, &leader, envelope, may_cross).await,
     }
+}
+
+/// Does what the engine cannot do alone before a rename: asks other shards, and the store.
+async fn check_rename(
+    node: &LocalNode,
+    leader: &Leader,
+    caller: &Caller,
+    command: &Command,
+    is_retry: bool,
+) -> Result<(), FsError> {
+    if damage::may_move_marks(&leader.replica, command) {
+        Box::pin(damage::prepare_rename(node, command)).await?;
+    }
+    if let Some(rename) = damage::replacement::rename_to_check(&leader.replica, caller, command) {
+        Box::pin(damage::replacement::check(node, caller, rename, is_retry)).await?;
+    }
+    Ok(())
 }
 
 /// Applies a report that may need marks in other shards, or another audit.
