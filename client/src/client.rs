@@ -444,8 +444,7 @@ impl Client {
         self.namespace.rmdir(parent, name).await
     }
 
-    /// Moves a name atomically, after committing the bytes of the moved files. A staged file
-    /// that replaces another one is uploaded first.
+    /// Moves a name atomically, after committing the bytes of the moved files.
     pub async fn rename(
         &self,
         parent: InodeId,
@@ -465,7 +464,7 @@ impl Client {
         let (old, new) = (name.clone(), new_name.clone());
         let rename = Rename { parent, name: old, new_parent, new_name: new, mode, unheld: None };
         let renamed = self
-            .rename_when_stored(&rename)
+            .with_room(|| self.namespace.rename(rename.clone()))
             .await
             .map_err(|error| explain_damage(error, || Path::new(&self.namespace.path(parent)).join(name.to_string())))
             .inspect_err(|_| self.namespace.hints().forget(parent, name))?;

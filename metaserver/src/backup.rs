@@ -18,11 +18,12 @@ use pando_tasks::Worker;
 use pando_types::backup::{PointFigures, RestorePoint};
 use pando_types::backup_settings::{BackupChange, BackupKeep, BackupSettings};
 use pando_types::request::ChainOrder;
-use pando_types::{Errno, FsError, Generation, Incarnation, InodeId, ShardId, Timestamp};
+use pando_types::{Errno, FeatureLevel, FsError, Generation, Incarnation, InodeId, SessionId, ShardId, Timestamp};
 use tokio::time::{Instant, timeout};
 use tracing::warn;
 
 use crate::backup_store::{BackupScope, BackupStore};
+use crate::damage::audit::lacks_segments;
 use crate::node::LocalNode;
 use crate::node::backup_memory::{BackupState, PointRequest};
 use crate::placement::map::refused;
@@ -118,11 +119,11 @@ impl<'a> Coordinator<'a> {
         let reports = self.ask_shards(ChainOrder::Nothing).await?;
         let newest = self.points().last().map(|point| point.generation);
         let is_behind = reports.iter().any(|report| !report.as_ref().is_ok_and(|it| Some(it.changed_in) <= newest));
-        let wanted_release = {
+        {
             let mut state = self.node.backup.state.lock();
             state.behind_since = is_behind.then(|| state.behind_since.unwrap_or_else(Instant::now));
-            state.wanted_release
-        };
+        }
+        let wanted_release = self.wanted_release().await?;
         let needs_space = self.needs_space(&settings, &reports).await;
         // A new point comes first, so that the cluster is not left without one.
         let loses_newest = newest.is_some_and(|newest| newest < wanted_release || needs_space);
@@ -149,6 +150,33 @@ impl<'a> Coordinator<'a> {
         }
         made.iter().for_each(|made| self.answer(made));
         Ok(is_unfinished || needs_space)
+    }
+
+    /// The generation that `pando gc` asks for. Its request is refused while stranded data is
+    /// missing, because only the points have the files that this data has replaced.
+    async fn wanted_release(&self) -> Result<Generation, FsError> {
+        let state = &self.node.backup.state;
+        let wanted = state.lock().wanted_release;
+        if wanted <= state.lock().released {
+            return Ok(wanted);
+        }
+        let stranded = self.stranded_sessions().await?;
+        let is_missing = in_time(lacks_segments(self.node, &stranded)).await.unwrap_or(true);
+        let mut state = state.lock();
+        state.lacks_stranded_data = is_missing;
+        if !is_missing {
+            return Ok(wanted);
+        }
+        state.refuse_release();
+        Ok(state.released)
+    }
+
+    async fn stranded_sessions(&self) -> Result<Vec<SessionId>, FsError> {
+        // Without audits, the record of a session that may have lost data never ends.
+        if self.node.cluster.level.present() < FeatureLevel::STAGING_AUDITS {
+            return Ok(Vec::new());
+        }
+        self.root.read(|view| read::stranded_sessions(view)).await
     }
 
     async fn catalog(&mut self) -> Result<&mut Catalog, FsError> {
@@ -234,13 +262,15 @@ impl<'a> Coordinator<'a> {
         wanted: Generation,
     ) -> Result<(), FsError> {
         let present = self.root.read(|view| read::generation(view, ShardId(0))).await?;
+        let has_stranded_data = !self.stranded_sessions().await?.is_empty();
         let memory = &self.node.backup;
         let lag = memory.state.lock().lag();
         let points = self.points();
         // A reader must have the time to pin the points at a new leader, too.
         let may_expire = self.started.elapsed() >= memory.interval / ROUNDS_PER_INTERVAL;
         let now = if may_expire { self.node.cluster.clock.now() } else { Timestamp(i64::MIN) };
-        let by_policy = Retention { points, keep: settings.keep, now, present, lag, needs_space }.oldest_kept();
+        let retention = Retention { points, keep: settings.keep, now, present, lag, needs_space, has_stranded_data };
+        let by_policy = retention.oldest_kept();
         let before = memory.state.lock().released;
         let is_pinned = memory.state.lock().is_pinned();
         let released = if is_pinned { before } else { before.max(by_policy).max(wanted.min(present)) };

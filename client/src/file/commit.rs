@@ -299,7 +299,7 @@ impl Files {
                     tokio::time::sleep(APPEND_INTERVAL).await;
                     continue;
                 }
-                CommitStep::Packed(prepared) if file.query(FileState::may_stage) => {
+                CommitStep::Packed(prepared) if file.query(|state| state.may_stage) => {
                     self.submit(file, prepared, CommitQueue::Staged).await
                 }
                 CommitStep::Packed(prepared) => self.submit(file, prepared, CommitQueue::Packed).await,

@@ -196,7 +196,7 @@ impl Files {
         let inode = file.inode;
         let directory = if mode.write { self.metadata.directory(inode) } else { None };
         let (attr, version) = file.with(|state| {
-            state.wants_staging |= mode.staged;
+            state.may_stage |= mode.staged;
             state.directory = directory.or(state.directory);
             (state.attr(), state.version())
         });

@@ -99,11 +99,8 @@ pub(crate) struct FileState {
     version_at_close: Option<u64>,
     /// The offset from which a stream is sealed in large blocks.
     pub(crate) large_blocks_from: u64,
-    /// A handle has asked for staging. See [`FileState::may_stage`].
-    pub(crate) wants_staging: bool,
-    /// Committed content was truncated to zero while the file was open. That stays true after the
-    /// commit, which the `close` of any copy of a descriptor causes.
-    was_emptied: bool,
+    /// Bytes may be committed while only the staging disk has them.
+    pub(crate) may_stage: bool,
 }
 
 impl FileState {
@@ -133,8 +130,7 @@ impl FileState {
             directory: None,
             version_at_close: None,
             large_blocks_from: SMALL_BLOCKS_UNTIL,
-            wants_staging: false,
-            was_emptied: false,
+            may_stage: false,
         }
     }
 
@@ -161,12 +157,6 @@ impl FileState {
     /// Whether a truncation to zero is pending. Other clients see the old content until the commit.
     pub(crate) fn is_replacing(&self) -> bool {
         self.attr.size > 0 && self.pending.cut == Some(0)
-    }
-
-    /// Whether bytes may be committed while only the staging disk has them. Those that replace the
-    /// whole file may not, because the loss of that disk would take the old content too.
-    pub(crate) fn may_stage(&self) -> bool {
-        self.wants_staging && !self.was_emptied
     }
 
     /// The offset from which the next commit drops the committed content.
@@ -285,7 +275,6 @@ impl FileState {
     pub(crate) fn truncate(&mut self, size: u64, now: Timestamp, kill_privileges: bool) {
         self.setback.take_if(|setback| size == 0 || matches!(setback, Setback::Refused(_)));
         self.version_at_close.take_if(|_| size == 0);
-        self.was_emptied |= size == 0 && self.attr.size > 0;
         self.events.push(LossEvent::Replaced(size..u64::MAX));
         if size == self.size() && self.touches_appended(size) {
             return self.pending.write(0, now, kill_privileges);

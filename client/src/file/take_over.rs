@@ -182,7 +182,7 @@ impl Files {
         }
         for handle in &inherited.handles {
             if inherited.can_continue(handle) {
-                file.with(|state| state.wants_staging |= handle.mode.staged);
+                file.with(|state| state.may_stage |= handle.mode.staged);
                 self.handles.insert(handle.id, Arc::new(FileHandle::new(handle.id, file.clone(), handle.mode)));
             } else {
                 self.break_handle(handle);

@@ -36,7 +36,7 @@ pub use admin::{
     snapshots, staged, totals, unstored_sessions, usage,
 };
 pub use ancestors::ancestry;
-pub use audit::{SessionExtents, session_extents, session_segments, sessions_to_audit};
+pub use audit::{SessionExtents, session_extents, session_segments, sessions_to_audit, stranded_sessions};
 pub use changes::changed_directories;
 pub use content::{content, readlink};
 pub use copies::copies;

@@ -8,6 +8,9 @@ use pando_types::{Generation, Timestamp};
 
 /// While the backup stalls, its last point holds deleted bytes for at least this long.
 const STALL_TIME_MAX: Duration = Duration::from_secs(86_400);
+/// While data is stranded on a staging disk, points last at least this long. They have the files
+/// that it has replaced, and a loss at night is noticed only the next day.
+const STRANDED_KEEP_TIME: Duration = Duration::from_secs(2 * 86_400);
 
 #[derive(Clone, Copy)]
 pub(super) struct Retention<'a> {
@@ -20,12 +23,14 @@ pub(super) struct Retention<'a> {
     /// For how long changes have waited for a point.
     pub lag: Duration,
     pub needs_space: bool,
+    /// Some staged data may be missing, and its mount does not upload it.
+    pub has_stranded_data: bool,
 }
 
 impl Retention<'_> {
     /// The generation before which no point holds its bytes.
     pub fn oldest_kept(&self) -> Generation {
-        if self.lag > STALL_TIME_MAX.max(self.keep.time()) {
+        if self.lag > STALL_TIME_MAX.max(self.keep_time()) {
             return self.present;
         }
         match self.points {
@@ -36,10 +41,14 @@ impl Retention<'_> {
             // A point stands for all moments until the next, so the last one of a quiet week
             // outlives the `rm -rf` that ends the week.
             points => {
-                let expired = points[1..].iter().take_while(|next| next.time.plus(self.keep.time()) <= self.now);
+                let expired = points[1..].iter().take_while(|next| next.time.plus(self.keep_time()) <= self.now);
                 points[expired.count()].generation
             }
         }
+    }
+
+    fn keep_time(&self) -> Duration {
+        if self.has_stranded_data { self.keep.time().max(STRANDED_KEEP_TIME) } else { self.keep.time() }
     }
 }
 
@@ -70,6 +79,7 @@ mod tests {
             present: Generation(PRESENT),
             lag: Duration::ZERO,
             needs_space: false,
+            has_stranded_data: false,
         };
         change(&mut retention);
         retention.oldest_kept().0
@@ -81,6 +91,12 @@ mod tests {
         assert_eq!(oldest_kept(&[1, 2, 10_000], 10_060, |_| ()), 10_000);
         assert_eq!(oldest_kept(&[1, 2], 100, |it| it.keep = BackupKeep::Seconds(7200)), 1);
         assert_eq!(oldest_kept(&[], 5, |_| ()), 0);
+    }
+
+    #[test]
+    fn points_last_two_days_while_staged_data_is_stranded() {
+        assert_eq!(oldest_kept(&[1, 2, 3], 2881, |it| it.has_stranded_data = true), 1);
+        assert_eq!(oldest_kept(&[1, 2, 3], 2882, |it| it.has_stranded_data = true), 2);
     }
 
     #[test]

@@ -45,7 +45,24 @@ async fn audit_due_sessions(node: &LocalNode) -> Result<(), FsError> {
     result
 }
 
-async fn audit(node: &LocalNode, session: SessionId) -> Result<(), FsError> {
+/// Whether the store may lack a live segment of one of these sessions. It records nothing.
+pub(crate) async fn lacks_segments(node: &LocalNode, sessions: &[SessionId]) -> Result<bool, FsError> {
+    for session in sessions {
+        if !check_segments(node, *session).await?.suspect_slots.is_empty() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// What the shards have said about the segments of one session.
+struct CheckedSession {
+    is_stored: bool,
+    /// They have a missing segment, or a damaged file.
+    suspect_slots: BTreeSet<SlotId>,
+}
+
+async fn check_segments(node: &LocalNode, session: SessionId) -> Result<CheckedSession, FsError> {
     let mut is_stored = true;
     let mut suspect_slots = BTreeSet::new();
     let mut next = Some(AuditSegments { from: SegmentId::new(session, SlotId(0), 0) });
@@ -60,6 +77,11 @@ async fn audit(node: &LocalNode, session: SessionId) -> Result<(), FsError> {
         suspect_slots.extend(page.suspect_slots);
         next = page.next;
     }
+    Ok(CheckedSession { is_stored, suspect_slots })
+}
+
+async fn audit(node: &LocalNode, session: SessionId) -> Result<(), FsError> {
+    let CheckedSession { is_stored, suspect_slots } = check_segments(node, session).await?;
     for slot in suspect_slots {
         let mut next = Some(AuditExtents { session, file: InodeId::new(slot, 0), offset: 0 });
         while let Some(request) = next {

@@ -1,17 +1,17 @@
-//! Keeps a rename from replacing a file by one whose data is only on another machine's staging
-//! disk. The loss of that machine would take both.
+//! Keeps a rename from replacing a file by one whose data is stranded: only on the staging disk of
+//! a session that has ended. That disk may be lost, and nobody has said so yet.
 //!
-//! Not here: waiting for the upload, and the data that the sender has staged itself (`client`).
+//! Not here: known losses, which the engine refuses, and old files that staged data has replaced
+//! while its mount was running (`backup/retention.rs`).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt, stream};
 use pando_engine::{Kv, read};
-use pando_types::caller::Caller;
 use pando_types::command::{Rename, RenameMode};
-use pando_types::request::{Content, InodeQuery, ListUnstoredSessions, ReadContent};
-use pando_types::{Command, Errno, ErrorKind, FeatureLevel, FileKind, FsError, InodeId, SegmentId, SessionId, ShardId};
+use pando_types::request::{Content, InodeQuery, ListStaged, ReadContent};
+use pando_types::{Command, ErrorKind, FileKind, FsError, InodeId, SegmentId, SessionId, ShardId};
 use tokio::time::timeout;
 
 use super::{CHECKS_IN_PARALLEL, inode_of, read_slot};
@@ -22,13 +22,12 @@ use crate::replica::Replica;
 const SESSIONS_TIME_MAX: Duration = Duration::from_millis(500);
 /// Both limits fit into a client's attempt. The store caches its answers for the next one.
 const STORE_TIME_MAX: Duration = Duration::from_millis(1500);
-const NOT_STORED: &str = "the new file is not in the object store yet; run `pando flush` on it, and try again";
+const STRANDED: &str = "the new file's data is only on the staging disk of a mount that has ended; the old file stays";
 
 /// The rename of a command, unless this shard alone shows that it needs no check.
-pub(crate) fn rename_to_check<'a>(home: &Replica, caller: &Caller, command: &'a Command) -> Option<&'a Rename> {
+pub(crate) fn rename_to_check<'a>(home: &Replica, sender: SessionId, command: &'a Command) -> Option<&'a Rename> {
     let (Command::Rename(rename) | Command::RenameIf(rename, _)) = command else { return None };
-    // An earlier release would pass the refusal on to its program, instead of waiting.
-    if rename.mode != RenameMode::Replace || Some(caller.release) < FeatureLevel::DAMAGE.first_release() {
+    if rename.mode != RenameMode::Replace {
         return None;
     }
     let view = home.kv.view();
@@ -40,15 +39,16 @@ pub(crate) fn rename_to_check<'a>(home: &Replica, caller: &Caller, command: &'a 
     if source.kind != FileKind::File {
         return None;
     }
-    let is_own = is_local(source.inode)
+    let is_sound = is_local(source.inode)
         && read::content(&view, source.inode, 0)
-            .is_ok_and(|page| !page.more && uploads_of_others(&page, caller.session).next().is_none());
-    (!is_own).then_some(rename)
+            .is_ok_and(|page| !page.more && uploads_of_ended_sessions(home, sender, &page).is_empty());
+    (!is_sound).then_some(rename)
 }
 
-/// EBUSY unless the store is known to have the data of the renamed file, or nothing is replaced.
-pub(crate) async fn check(node: &LocalNode, caller: &Caller, rename: &Rename, is_retry: bool) -> Result<(), FsError> {
-    let segments = segments_in_doubt(node, caller.session, rename).await?;
+/// Fails unless the store is known to have the renamed file's data, or nothing is replaced. The
+/// client then tries again, because the disk's next mount or a partner may be uploading.
+pub(crate) async fn check(node: &LocalNode, home: &Replica, sender: SessionId, rename: &Rename) -> Result<(), FsError> {
+    let segments = segments_in_doubt(node, home, sender, rename).await?;
     if segments.is_empty() || !replaces_data(node, rename).await? {
         return Ok(());
     }
@@ -56,9 +56,7 @@ pub(crate) async fn check(node: &LocalNode, caller: &Caller, rename: &Rename, is
     let lengths = stream::iter(segments).map(|id| store.length(id)).buffer_unordered(CHECKS_IN_PARALLEL);
     match timeout(STORE_TIME_MAX, lengths.try_for_each(async |_| Ok(()))).await {
         Ok(Ok(())) => Ok(()),
-        // A retry gets no final error, because its first try may still take effect.
-        _ if is_retry => Err(FsError::unavailable(NOT_STORED)),
-        _ => Err(FsError { kind: ErrorKind::User, errno: Errno::EBUSY, detail: NOT_STORED.into() }),
+        _ => Err(FsError::unavailable(STRANDED)),
     }
 }
 
@@ -68,18 +66,23 @@ async fn replaces_data(node: &LocalNode, rename: &Rename) -> Result<bool, FsErro
     Ok(!is_same && content(node, old, 0).await?.is_some_and(|page| page.attr.size > 0))
 }
 
-/// The renamed file's segments that are of other sessions with staged data.
-async fn segments_in_doubt(node: &LocalNode, own: SessionId, rename: &Rename) -> Result<BTreeSet<SegmentId>, FsError> {
+/// The renamed file's segments that are of ended sessions with staged data.
+async fn segments_in_doubt(
+    node: &LocalNode,
+    home: &Replica,
+    sender: SessionId,
+    rename: &Rename,
+) -> Result<BTreeSet<SegmentId>, FsError> {
     let mut segments = BTreeSet::new();
-    let listed = timeout(SESSIONS_TIME_MAX, unstored_sessions(node)).await.ok().and_then(Result::ok);
-    if listed.as_ref().is_some_and(Vec::is_empty) {
+    let listed = timeout(SESSIONS_TIME_MAX, staging_sessions(node)).await.ok().and_then(Result::ok);
+    if listed.as_ref().is_some_and(BTreeSet::is_empty) {
         return Ok(segments);
     }
     let Some(file) = inode_of(node, rename.parent, &rename.name).await? else { return Ok(segments) };
     let is_listed = |id: &SegmentId| listed.as_ref().is_none_or(|listed| listed.contains(&id.session));
     let mut offset = 0;
     while let Some(page) = content(node, file, offset).await? {
-        segments.extend(uploads_of_others(&page, own).filter(is_listed));
+        segments.extend(uploads_of_ended_sessions(home, sender, &page).into_iter().filter(is_listed));
         match page.extents.last() {
             Some(last) if page.more => offset = last.end(),
             _ => break,
@@ -88,16 +91,22 @@ async fn segments_in_doubt(node: &LocalNode, own: SessionId, rename: &Rename) ->
     Ok(segments)
 }
 
-fn uploads_of_others(page: &Content, own: SessionId) -> impl Iterator<Item = SegmentId> {
-    let segments = page.extents.iter().map(|extent| extent.segment);
-    segments.filter(move |id| id.session != own && !id.is_logged() && !id.is_foreign())
+/// A session that has never joined this shard counts as ended.
+fn uploads_of_ended_sessions(home: &Replica, sender: SessionId, page: &Content) -> Vec<SegmentId> {
+    let mut uploads: Vec<SegmentId> = page.extents.iter().map(|extent| extent.segment).collect();
+    uploads.retain(|id| id.session != sender && !id.is_logged() && !id.is_foreign());
+    let mut ended: BTreeSet<SessionId> = uploads.iter().map(|id| id.session).collect();
+    ended.retain(|session| !matches!(read::holdings(&home.kv.view(), home.shard, *session), Ok(Some(_))));
+    uploads.retain(|id| ended.contains(&id.session));
+    uploads
 }
 
-async fn unstored_sessions(node: &LocalNode) -> Result<Vec<SessionId>, FsError> {
-    match node.leading_replica(ShardId(0)) {
-        Ok(root) => root.read(|view| read::unstored_sessions(view)).await,
-        Err(_) => node.ask_shard(ShardId(0), ListUnstoredSessions).await,
-    }
+async fn staging_sessions(node: &LocalNode) -> Result<BTreeSet<SessionId>, FsError> {
+    let staged = match node.leading_replica(ShardId(0)) {
+        Ok(root) => root.read(|view| read::staged(view)).await?,
+        Err(_) => node.ask_shard(ShardId(0), ListStaged).await?,
+    };
+    Ok(staged.into_iter().map(|(session, _)| session).collect())
 }
 
 /// `None` if the inode is gone or no file. The engine then decides.

@@ -33,7 +33,9 @@ pub(crate) struct BackupState {
     pub released: Generation,
     /// `pando gc` wants this generation released.
     pub wanted_release: Generation,
-    /// The last wish of `pando gc` was dropped then, because no new point could be made.
+    /// At the last request of `pando gc`, the store lacked staged data that nobody was uploading.
+    pub lacks_stranded_data: bool,
+    /// That request was dropped then: for this reason, or because no new point could be made.
     refused_at: Option<Instant>,
     pub pinned_until: Option<Instant>,
     pub requests: Vec<PointRequest>,
@@ -76,7 +78,8 @@ impl BackupState {
     }
 
     pub fn refuses_release(&self) -> bool {
-        self.is_pinned() || (self.failure.is_some() && self.refused_at.is_some_and(|at| at.elapsed() < REFUSAL_TIME))
+        let has_reason = self.failure.is_some() || self.lacks_stranded_data;
+        self.is_pinned() || (has_reason && self.refused_at.is_some_and(|at| at.elapsed() < REFUSAL_TIME))
     }
 
     pub fn is_pinned(&self) -> bool {

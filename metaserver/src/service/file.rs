@@ -13,7 +13,8 @@ use pando_types::request::{
     Totals,
 };
 use pando_types::{
-    Command, Envelope, Errno, FileName, FsError, InodeId, MapEpoch, NamedSnapshot, Reply, SegmentId, ShardId, Timestamp,
+    Command, Envelope, Errno, FileName, FsError, InodeId, MapEpoch, NamedSnapshot, Reply, SegmentId, SessionId,
+    ShardId, Timestamp,
 };
 
 use super::mount_summary::record_workers;
@@ -146,7 +147,7 @@ async fn change(node: &LocalNode, caller: &Caller, epoch: MapEpoch, request: App
         }
         slots::assign(node, &leader.replica, create)?;
     }
-    check_rename(node, &leader, caller, &envelope.command, is_retry).await?;
+    check_rename(node, &leader, caller.session, &envelope.command).await?;
     match envelope.command {
         Command::CreateSnapshot { .. } | Command::CreateUserSnapshot { .. } => {
             if !is_retry {
@@ -184,18 +185,12 @@ async fn change(node: &LocalNode, caller: &Caller, epoch: MapEpoch, request: App
 }
 
 /// Does what the engine cannot do alone before a rename: asks other shards, and the store.
-async fn check_rename(
-    node: &LocalNode,
-    leader: &Leader,
-    caller: &Caller,
-    command: &Command,
-    is_retry: bool,
-) -> Result<(), FsError> {
+async fn check_rename(node: &LocalNode, leader: &Leader, sender: SessionId, command: &Command) -> Result<(), FsError> {
     if damage::may_move_marks(&leader.replica, command) {
         Box::pin(damage::prepare_rename(node, command)).await?;
     }
-    if let Some(rename) = damage::replacement::rename_to_check(&leader.replica, caller, command) {
-        Box::pin(damage::replacement::check(node, caller, rename, is_retry)).await?;
+    if let Some(rename) = damage::replacement::rename_to_check(&leader.replica, sender, command) {
+        Box::pin(damage::replacement::check(node, &leader.replica, sender, rename)).await?;
     }
     Ok(())
 }

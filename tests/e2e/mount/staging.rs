@@ -2,17 +2,15 @@
 //! nothing.
 
 use std::fs;
-use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{Command, Output};
 
 use pando_tests::bytes::seeded;
 use pando_tests::needs;
-use pando_tests::pando::{DEADLINE, binary, run, scratch, text, wait_exit, wait_for};
+use pando_tests::pando::{DEADLINE, binary, run, scratch, text, wait_for};
 use pando_tests::route::UPLOADED_BYTES;
 
 use crate::failures::faults::SmallDisk;
-use crate::mount::interrupts::{end_with, waiting};
 use crate::sharing::single_server::SingleServer;
 
 fn pando(verb: &str, argument: &str) -> Output {
@@ -172,24 +170,50 @@ fn full_staging_and_cache_disk_causes_no_error() {
 }
 
 #[test]
-fn rename_of_a_staged_file_over_a_stored_one_waits_for_its_upload() {
+fn files_that_lost_staged_data_has_replaced_stay_in_the_backup() {
     needs::pando();
     let folder = scratch();
-    let mut setup = SingleServer::start(1);
+    let mut setup = SingleServer::start_with_short_times(1);
     setup.add_mount(&["--staging", folder.path().to_str().unwrap(), "--staged", "/"]);
-    fs::write(setup.mount(0).join("last.ckpt"), seeded(1, 2 << 20)).unwrap();
+    let (reader, writer) = (setup.mount(0).to_owned(), setup.mount(1).to_owned());
+    let address = setup.address().to_owned();
+    let admin = |arguments: &[&str]| {
+        let mut command = Command::new(binary());
+        command.args(arguments).env("PANDO_META", &address);
+        let output = run(command, DEADLINE);
+        assert!(output.status.success(), "{}", text(&output));
+        String::from_utf8(output.stdout).unwrap()
+    };
+    let names = ["renamed", "truncated", "removed"];
+    for name in names {
+        fs::write(reader.join(name), seeded(1, 2 << 20)).unwrap();
+    }
+    let point = admin(&["backup", "create", "--json"]);
+    let point: serde_json::Value = serde_json::from_str(&point).unwrap();
+
     let away = setup.objects().with_extension("away");
     fs::rename(setup.objects(), &away).unwrap();
-    fs::write(setup.mount(1).join("new.tmp"), seeded(2, 3 << 20)).unwrap();
-    fs::rename(setup.mount(1).join("new.tmp"), setup.mount(1).join("last.tmp")).unwrap();
-
-    let script = "exec mv $0/last.tmp $0/last.ckpt";
-    assert_eq!(end_with(libc::SIGTERM, &mut waiting(script, setup.mount(1))).signal(), Some(libc::SIGTERM));
-    let mut renaming = waiting(script, setup.mount(1));
-    assert_eq!(fs::metadata(setup.mount(0).join("last.ckpt")).unwrap().len(), 2 << 20);
-    fs::rename(&away, setup.objects()).unwrap();
-    assert!(wait_exit(&mut renaming, "the rename", DEADLINE).success());
+    fs::remove_file(writer.join("removed")).unwrap();
+    for name in ["renamed.tmp", "truncated", "removed"] {
+        fs::write(writer.join(name), seeded(2, 3 << 20)).unwrap();
+    }
+    fs::rename(writer.join("renamed.tmp"), writer.join("renamed")).unwrap();
     setup.kill_mount(1);
-    drop(folder);
-    assert!(fs::read(setup.mount(0).join("last.ckpt")).unwrap() == seeded(2, 3 << 20));
+    fs::rename(&away, setup.objects()).unwrap();
+    let status = text(&pando("status", &address));
+    let disk = status.lines().find_map(|line| line.strip_prefix("bytes of files are only on ")).unwrap();
+    assert!(admin(&["gc", "--give-up", disk]).contains("stay for restore points"));
+
+    let token = folder.path().join("token");
+    let data = setup.objects().with_file_name("meta");
+    fs::write(&token, admin(&["node", "token", "--data", data.to_str().unwrap()])).unwrap();
+    let flags = ["--at", point["time"].as_str().unwrap(), "--token-file", token.to_str().unwrap()];
+    let copy = reader.join("copy");
+    for name in names {
+        assert!(fs::read(reader.join(name)).is_err());
+        admin(&[&["backup", "extract", &format!("/{name}"), copy.to_str().unwrap()], &flags[..]].concat());
+        fs::rename(&copy, reader.join(name)).unwrap();
+        assert!(fs::read(reader.join(name)).unwrap() == seeded(1, 2 << 20), "{name}");
+    }
+    wait_for("the end of the held data", DEADLINE, || admin(&["gc"]).contains("gave up").then_some(()));
 }

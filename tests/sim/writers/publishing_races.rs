@@ -8,7 +8,7 @@ use pando_client::OpenMode;
 use pando_segments::{Fault, StoreOperation};
 use pando_types::command::NewNode;
 use pando_types::{Errno, InodeId};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::file::{SimFile, WRITE, read_file};
 use super::job::{Job, create, name};
@@ -18,7 +18,6 @@ use crate::world::TIMEOUT;
 
 /// Too large for the log, and small enough for `--async-close`.
 const MODEL_BYTES: usize = 600_000;
-const SEVERAL_BLOCKS_BYTES: usize = 5 << 20;
 const OLD: u8 = 1;
 const NEW: u8 = 2;
 const BEYOND_A_DEADLINE: Duration = Duration::from_secs(45);
@@ -48,14 +47,12 @@ pub async fn run_all(job: &Job) {
 
     let options = MachineOptions { has_staging: true, ..MachineOptions::default() };
     let staging = Machine::boot(&job.world, "staging", options).await;
-    for loses_disk in [false, true] {
-        staged_file_replaces_a_stored_one(job, &staging, &staging, loses_disk).await;
-        staged_file_replaces_a_stored_one(job, &staging, &plain, loses_disk).await;
-        stored_file_is_saved_again_in_place(job, &staging, loses_disk).await;
-    }
-    child_process_closes_the_truncated_file(job, &staging).await;
     for publisher in [&staging, &plain] {
-        old_file_is_emptied_while_a_rename_waits(job, &staging, publisher).await;
+        staged_file_replaces_a_stored_one(job, &staging, publisher).await;
+    }
+    stored_file_is_saved_again_in_place(job, &staging).await;
+    for returns in [true, false] {
+        stranded_file_is_renamed_over_a_stored_one(job, &staging, returns).await;
     }
 }
 
@@ -221,70 +218,37 @@ async fn file_is_rewritten_after_an_early_close(job: &Job, machine: &Machine, fa
     assert_eq!(sync_directory(machine, names.model.parent).await, Err(Errno::EIO), "the dropped data is not reported");
 }
 
-/// One of the two files can always be read, whichever machine renames.
-async fn staged_file_replaces_a_stored_one(job: &Job, writer: &Machine, publisher: &Machine, loses_disk: bool) {
+/// The rename does not wait for the store, whichever machine makes it.
+async fn staged_file_replaces_a_stored_one(job: &Job, writer: &Machine, publisher: &Machine) {
     let Save { file, names } = begin_save(job, writer, WRITE).await;
     writer.store_faults.inject(StoreOperation::Put, Fault::Refuse, u32::MAX);
     file.close().await.unwrap();
-    let mut renamed = Box::pin(names.publish(publisher));
-    let early = timeout(BEYOND_A_DEADLINE, &mut renamed).await;
-    if loses_disk {
-        writer.reboot(true).await;
-        if early.is_err() {
-            renamed.await.unwrap_err();
-        }
-        return names.assert_model_is(job, OLD).await;
-    }
+    names.publish(publisher).await.unwrap();
     writer.store_faults.clear();
-    if early.is_err() {
-        renamed.await.unwrap();
-    }
-    writer.reboot(true).await;
     names.assert_model_is(job, NEW).await;
 }
 
-/// The old content stays until the store has the new one.
-async fn stored_file_is_saved_again_in_place(job: &Job, machine: &Machine, is_store_away: bool) {
-    for bytes in [MODEL_BYTES, SEVERAL_BLOCKS_BYTES] {
-        let Save { file, names } = begin_save(job, machine, WRITE).await;
-        file.close().await.unwrap();
-        let model = names.model(job).await;
-        if is_store_away {
-            machine.store_faults.inject(StoreOperation::Put, Fault::Refuse, u32::MAX);
-        }
-        let file = SimFile::open(machine, model, OpenMode { truncate: true, ..WRITE }).await.unwrap();
-        file.write(0, &vec![NEW; bytes]).await.unwrap();
-        let closed = file.close().await;
-        machine.reboot(true).await;
-        machine.store_faults.clear();
-        let content = read_file(&job.observer, model).await.expect("neither content can be read");
-        assert_eq!(closed.is_err(), is_store_away);
-        assert!(content == if is_store_away { vec![OLD; MODEL_BYTES] } else { vec![NEW; bytes] });
-    }
-}
-
-/// That commits the truncation, so a `close` that succeeds must mean that the store has the data.
-async fn child_process_closes_the_truncated_file(job: &Job, machine: &Machine) {
+async fn stored_file_is_saved_again_in_place(job: &Job, machine: &Machine) {
     let Save { file, names } = begin_save(job, machine, WRITE).await;
     file.close().await.unwrap();
-    let file = SimFile::open(machine, names.model(job).await, OpenMode { truncate: true, ..WRITE }).await.unwrap();
-    file.close_copy().await.unwrap();
     machine.store_faults.inject(StoreOperation::Put, Fault::Refuse, u32::MAX);
+    let file = SimFile::open(machine, names.model(job).await, OpenMode { truncate: true, ..WRITE }).await.unwrap();
     file.write(0, &vec![NEW; MODEL_BYTES]).await.unwrap();
-    file.close().await.unwrap_err();
-    machine.store_faults.clear();
+    file.close().await.unwrap();
+    machine.reboot(false).await;
+    names.assert_model_is(job, NEW).await;
 }
 
-/// The rename has nothing to protect any more, and goes on without the upload.
-async fn old_file_is_emptied_while_a_rename_waits(job: &Job, writer: &Machine, publisher: &Machine) {
+/// Nobody knows whether the machine will return, so the old file stays.
+async fn stranded_file_is_renamed_over_a_stored_one(job: &Job, writer: &Machine, returns: bool) {
     let Save { file, names } = begin_save(job, writer, WRITE).await;
     writer.store_faults.inject(StoreOperation::Put, Fault::Refuse, u32::MAX);
     file.close().await.unwrap();
-    let mut renamed = Box::pin(names.publish(publisher));
-    timeout(BEYOND_A_DEADLINE, &mut renamed).await.unwrap_err();
-    let old = SimFile::open(&job.observer, names.model(job).await, OpenMode { truncate: true, ..WRITE }).await.unwrap();
-    old.close().await.unwrap();
-    timeout(BEYOND_A_DEADLINE, renamed).await.expect("the rename goes on waiting").unwrap();
-    writer.store_faults.clear();
-    names.assert_model_is(job, NEW).await;
+    writer.set_frozen(true);
+    sleep(4 * BEYOND_A_DEADLINE).await;
+    assert_eq!(names.publish(&job.observer).await, Err(Errno::EIO));
+    writer.reboot(!returns).await;
+    sleep(BEYOND_A_DEADLINE).await;
+    assert_eq!(names.publish(&job.observer).await, if returns { Ok(()) } else { Err(Errno::EIO) });
+    names.assert_model_is(job, if returns { NEW } else { OLD }).await;
 }

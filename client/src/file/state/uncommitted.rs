@@ -156,6 +156,5 @@ impl FileState {
             self.sequence = self.sequence.max(sequence);
         }
         self.pending = stored.pending;
-        self.was_emptied = self.is_replacing();
     }
 }

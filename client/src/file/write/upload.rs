@@ -16,7 +16,6 @@ use super::MEMORY_WAIT_MAX;
 use crate::file::Files;
 use crate::file::losses::lost_bytes;
 use crate::file::open_file::OpenFile;
-use crate::file::state::FileState;
 use crate::file::state::sealed::{BlockStatus, SealedBlock, SegmentLocation};
 use crate::file::transfers::TransferPermit;
 use crate::memory::budget::Purpose;
@@ -69,7 +68,7 @@ impl Files {
             // The block was spilled, and its last upload from the disk failed.
             return self.finish_spilled(block).await;
         };
-        let is_staged = file.query(FileState::may_stage);
+        let is_staged = file.query(|state| state.may_stage);
         let mut permit = self.upload_permit(block.length, !is_staged).await;
         let id = self.metadata.segment_id(file.inode).await?;
         let mut claim = self.segments.claims.claim(id);
@@ -116,7 +115,7 @@ impl Files {
             }
             object => object?,
         };
-        if file.query(FileState::may_stage) {
+        if file.query(|state| state.may_stage) {
             self.segments.stage(&mut claim, object, vec![file.inode]).await?;
         } else {
             self.segments.put(&claim, object).await?;

@@ -6,7 +6,7 @@ use pando_types::{Extent, InodeId, SegmentId, SessionId, ShardId, SlotId};
 
 use super::admin::{collect, each_slot_of, holdings, staged_records};
 use crate::error::ReadError;
-use crate::keys::{self, KeyKind, after, extent, segment};
+use crate::keys::{self, KeyKind, after, ended_session, extent, segment};
 use crate::kv::View;
 
 /// The extents of any session that one page passes: some tens of milliseconds.
@@ -17,6 +17,24 @@ pub fn sessions_to_audit(view: &impl View) -> Result<Vec<SessionId>, ReadError> 
     let mut sessions = Vec::new();
     for (session, location) in staged_records(view)? {
         if pando_types::staging::is_lost(&location) && holdings(view, ShardId(0), session)?.is_none() {
+            sessions.push(session);
+        }
+    }
+    Ok(sessions)
+}
+
+/// The sessions whose staged data may be missing, and is not being uploaded by their mounts. One
+/// that has lost data counts until the shard forgets its end. Only in shard 0.
+pub fn stranded_sessions(view: &impl View) -> Result<Vec<SessionId>, ReadError> {
+    let mut sessions = Vec::new();
+    for (session, location) in staged_records(view)? {
+        let is_open = holdings(view, ShardId(0), session)?.is_some();
+        let is_stranded = if pando_types::staging::is_lost(&location) {
+            is_open || view.get(&ended_session::key(ShardId(0), session))?.is_some()
+        } else {
+            !is_open
+        };
+        if is_stranded {
             sessions.push(session);
         }
     }
