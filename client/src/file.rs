@@ -4,20 +4,20 @@
 //!   shared by all handles of an inode. It drives the inode's state machine, `state.rs`.
 //! - `write.rs` buffers and uploads bytes, `commit.rs` makes them part of the file, and `read.rs`
 //!   reads them.
-//! - `segments.rs` reaches the object store and the staging disk, and `metadata.rs` the servers.
+//! - `metadata.rs` reaches the servers, and `cache_group.rs` joins a cache group.
 //! - `receipt.rs` ties a file to its commit's id, and `fencing.rs` its writes to its file locks.
 //! - `losses.rs` remembers the bytes that had to be dropped, and `damage.rs` tells their shards.
-//! - `claims.rs` and `garbage.rs` remove uploads that no commit needs.
+//! - `garbage.rs` removes uploads that no commit needs.
 //! - `take_over.rs` passes open files to a mount's next process.
-//! - `reclaim.rs` frees memory, `projects.rs` keeps to byte limits, and `transfers.rs` limits the
-//!   bytes on their way to and from the store.
+//! - `reclaim.rs` frees memory, and `projects.rs` keeps to byte limits.
 //!
-//! Not here: names and directories (`namespace.rs`).
+//! Not here: names and directories (`namespace.rs`), the store and the staging disk
+//! (`segments.rs`).
 //!
 //! Invariants: bytes are stored before their commit or travel with it, and are committed before
 //! fsync returns. Every buffer takes its memory from the budget.
 
-mod claims;
+mod cache_group;
 mod commit;
 mod damage;
 mod fencing;
@@ -37,12 +37,9 @@ mod projects;
 mod read;
 pub(crate) mod receipt;
 mod reclaim;
-pub(crate) mod segments;
 mod start;
 mod state;
 pub(crate) mod take_over;
-mod traffic;
-mod transfers;
 pub(crate) mod unstored;
 mod write;
 
@@ -58,3 +55,6 @@ pub(crate) mod testing;
 #[cfg(test)]
 #[path = "file/file_test.rs"]
 mod tests;
+
+#[cfg(test)]
+mod staging_test;

@@ -25,6 +25,7 @@ pub mod permission;
 #[doc(hidden)]
 pub mod protection;
 mod recalls;
+mod segments;
 #[doc(hidden)]
 pub mod unnoted;
 mod use_counters;
@@ -37,7 +38,6 @@ pub use cache::local::{LocalCache, LocalCopy};
 pub use client::{CacheNeed, Client, ClientConfig, DirectorySpace, Space, Usage};
 pub use file::BUFFER_BYTES_MIN;
 pub use file::handle::{HandleId, OpenMode, Opened, SeekTo};
-pub use file::segments::staging::Staging;
 #[doc(hidden)]
 pub use file::take_over::{InheritedHandle, StoredFiles};
 pub use file::unstored::Unstored;
@@ -79,6 +79,7 @@ pub use pando_types::{
 #[doc(hidden)]
 pub use pando_types::{backup, backup_settings, mount_summary};
 pub use recalls::Keeper;
+pub use segments::staging::Staging;
 
 /// File locks (flock, fcntl).
 pub mod locks {

@@ -36,6 +36,7 @@ use pando_types::{
 
 use crate::file::receipt::{CommitReceipt, FileFate};
 use crate::file::{Committed, Metadata, OutgoingCommit};
+use crate::segments::metadata::SegmentMetadata;
 use delegation::{DelegatedLookup, Delegations, HeldDelegation, LocalOutcome};
 use name_hints::NameHints;
 use own_changes::OwnChanges;
@@ -601,11 +602,37 @@ impl Namespace {
     }
 }
 
-impl Metadata for Namespace {
+impl SegmentMetadata for Namespace {
     fn supervisor(&self) -> Supervisor {
         self.meta.supervisor().clone()
     }
 
+    fn staging_outage(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.meta.wait_until_root_is_down())
+    }
+
+    fn stage(&self, session: SessionId, location: String, is_stored: bool) -> BoxFuture<'_, Result<(), FsError>> {
+        Box::pin(self.meta.report_staged(session, location, is_stored))
+    }
+
+    fn report_lost(&self, session: SessionId, location: String) -> BoxFuture<'_, Result<(), FsError>> {
+        Box::pin(self.meta.report_lost_staged(session, location))
+    }
+
+    fn unstored_sessions(&self) -> BoxFuture<'_, Result<Vec<SessionId>, FsError>> {
+        Box::pin(self.meta.unstored_sessions())
+    }
+
+    fn staged(&self) -> BoxFuture<'_, Result<Vec<(SessionId, String)>, FsError>> {
+        Box::pin(self.meta.staged())
+    }
+
+    fn foreign_object(&self, id: SegmentId) -> BoxFuture<'_, Result<pando_types::foreign::ForeignObject, FsError>> {
+        Box::pin(self.meta.foreign_object(id))
+    }
+}
+
+impl Metadata for Namespace {
     fn content(&self, inode: InodeId, offset: u64) -> BoxFuture<'_, Result<Content, FsError>> {
         Box::pin(async move {
             let start = self.start_request();
@@ -714,30 +741,6 @@ impl Metadata for Namespace {
 
     fn segment_id(&self, inode: InodeId) -> BoxFuture<'_, Result<SegmentId, FsError>> {
         Box::pin(self.meta.segment_id(inode))
-    }
-
-    fn staging_outage(&self) -> BoxFuture<'_, ()> {
-        Box::pin(self.meta.wait_until_root_is_down())
-    }
-
-    fn stage(&self, session: SessionId, location: String, is_stored: bool) -> BoxFuture<'_, Result<(), FsError>> {
-        Box::pin(self.meta.report_staged(session, location, is_stored))
-    }
-
-    fn report_lost(&self, session: SessionId, location: String) -> BoxFuture<'_, Result<(), FsError>> {
-        Box::pin(self.meta.report_lost_staged(session, location))
-    }
-
-    fn unstored_sessions(&self) -> BoxFuture<'_, Result<Vec<SessionId>, FsError>> {
-        Box::pin(self.meta.unstored_sessions())
-    }
-
-    fn staged(&self) -> BoxFuture<'_, Result<Vec<(SessionId, String)>, FsError>> {
-        Box::pin(self.meta.staged())
-    }
-
-    fn foreign_object(&self, id: SegmentId) -> BoxFuture<'_, Result<pando_types::foreign::ForeignObject, FsError>> {
-        Box::pin(self.meta.foreign_object(id))
     }
 
     fn shard(&self, inode: InodeId) -> ShardId {

@@ -161,6 +161,7 @@ pub const LAYERS: &[Layer] = &[
             "file_locks",
             "namespace",
             "file",
+            "segments",
             "group job_names use_counters",
             "cache",
             "access checkpoint",

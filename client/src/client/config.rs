@@ -9,10 +9,10 @@ use pando_types::request::MountInfo;
 
 use crate::cache::incarnation::ClusterHistory;
 use crate::cache::local::{DiskCache, LocalCache};
-use crate::file::segments::staging::Staging;
 use crate::file::{BUFFER_BYTES_MIN, Buffers};
 use crate::memory::host::{HostSampler, SampleLog};
 use crate::memory::pressure::{self};
+use crate::segments::staging::Staging;
 
 /// Settings of a client.
 #[derive(Debug, Clone, Default)]

@@ -1,4 +1,4 @@
-//! The workers that remove the segments whose claims have ended without a commit (`claims.rs`).
+//! The workers that remove the segments whose claims have ended without a commit.
 
 use std::sync::Weak;
 use std::time::Duration;

@@ -6,13 +6,12 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use pando_metaclient::sent_commit::{CommitId, SentCommit};
-use pando_tasks::Supervisor;
 use pando_types::command::{Commit, DamageChange, LoggedObject};
-use pando_types::foreign::ForeignObject;
 use pando_types::request::{BandwidthGrant, Content, LoggedBytes, TakeBandwidth};
 use pando_types::{Attr, Errno, Extent, FsError, InodeId, ProjectId, SegmentId, SessionId, ShardId};
 
 use crate::file::receipt::{CommitReceipt, CommitSenders, FileFate};
+use crate::segments::metadata::SegmentMetadata;
 
 /// The answers of a commit, one per file.
 pub(crate) type Committed = Result<Vec<Result<Attr, Errno>>, FsError>;
@@ -31,9 +30,7 @@ impl OutgoingCommit {
 }
 
 /// The metadata servers as open files use them. Every call has a deadline.
-pub(crate) trait Metadata: Send + Sync + 'static {
-    /// Supervises the background work of this client.
-    fn supervisor(&self) -> Supervisor;
+pub(crate) trait Metadata: SegmentMetadata {
     /// A page of a file's content map, with the attributes of the same moment.
     fn content(&self, inode: InodeId, offset: u64) -> BoxFuture<'_, Result<Content, FsError>>;
     /// The first page for an open. It may have been fetched earlier, under a lease.
@@ -92,30 +89,6 @@ pub(crate) trait Metadata: Send + Sync + 'static {
     }
     /// A new id for a segment that will be committed to this inode's shard.
     fn segment_id(&self, inode: InodeId) -> BoxFuture<'_, Result<SegmentId, FsError>>;
-    /// Reports that a session has segments in this staging folder, or that all are stored.
-    fn stage(&self, _session: SessionId, _location: String, _is_stored: bool) -> BoxFuture<'_, Result<(), FsError>> {
-        Box::pin(async { Err(FsError::bug("staging is not supported")) })
-    }
-    /// Reports that this folder has no more segments of a session, but may have lost some.
-    fn report_lost(&self, session: SessionId, location: String) -> BoxFuture<'_, Result<(), FsError>> {
-        self.stage(session, location, true)
-    }
-    /// The sessions that have staged segments, or may have lost some.
-    fn unstored_sessions(&self) -> BoxFuture<'_, Result<Vec<SessionId>, FsError>> {
-        Box::pin(async { Ok(Vec::from_iter(self.staged().await?.into_iter().map(|(session, _)| session))) })
-    }
-    /// Returns once it is known that [`Metadata::stage`] would have to wait for an outage.
-    fn staging_outage(&self) -> BoxFuture<'_, ()> {
-        Box::pin(std::future::pending())
-    }
-    /// The sessions that have staged segments, each with the location of its staging folder.
-    fn staged(&self) -> BoxFuture<'_, Result<Vec<(SessionId, String)>, FsError>> {
-        Box::pin(async { Ok(Vec::new()) })
-    }
-    /// The imported object that a foreign segment stands for. ENOENT if no file has it any more.
-    fn foreign_object(&self, _segment: SegmentId) -> BoxFuture<'_, Result<ForeignObject, FsError>> {
-        Box::pin(async { Err(FsError::user(Errno::ENOENT)) })
-    }
     /// The last known shard of an inode. One commit can only change files of one shard.
     fn shard(&self, inode: InodeId) -> ShardId;
     /// The attributes of an inode that was created in a delegated directory. Other clients cannot

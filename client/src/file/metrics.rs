@@ -9,7 +9,7 @@ use std::time::Duration;
 use pando_metrics::{CLIENT, Page, STORE};
 
 use crate::file::Files;
-use crate::file::traffic::Traffic;
+use crate::segments::traffic::Traffic;
 
 const STALLED_HELP: &str = "Time in the last 2 s in which a task of the host waited for memory";
 

@@ -31,11 +31,11 @@ use crate::file::orphan_queue::ClosedOrphans;
 use crate::file::projects::accounts::ProjectAccounts;
 use crate::file::read::chunks::ChunkCache;
 use crate::file::read::neighbours::Neighbours;
-use crate::file::segments::Segments;
 use crate::file::state::FileState;
-use crate::file::transfers::TransferWindow;
 use crate::memory::budget::Budget;
 use crate::memory::pressure::{Level, MemorySignals};
+use crate::segments::Segments;
+use crate::segments::transfers::TransferWindow;
 
 /// The smallest memory budget: a full block each for a writer and a reader, and enough beside them
 /// to make progress.

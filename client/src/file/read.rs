@@ -35,9 +35,9 @@ use crate::file::open_file::OpenFile;
 use crate::file::read::ahead::ends_extent;
 use crate::file::read::chunks::ChunkKind;
 use crate::file::state::{ByteSource, FileState, MissingPage};
-use crate::file::traffic::count;
 use crate::group::read::{FetchedBlocks, SegmentRead};
 use crate::memory::budget::Purpose;
+use crate::segments::traffic::count;
 
 /// How long a read waits for memory.
 const MEMORY_WAIT_MAX: Duration = Duration::from_secs(120);

@@ -13,9 +13,9 @@ use std::time::Duration;
 use pando_tasks::Worker;
 
 use crate::file::open_files::{BUFFER_BYTES_MIN, Files, READ_RESERVE, chunk_share};
-use crate::file::transfers::NEAR_UPLOADS;
 use crate::memory::host::{self, SampleLog};
 use crate::memory::pressure::Level;
+use crate::segments::transfers::NEAR_UPLOADS;
 
 /// How many cached bytes are evicted in one step.
 const STEP_BYTES: u64 = 4 << 20;

@@ -12,7 +12,6 @@ use tokio::sync::{Semaphore, watch};
 
 use crate::cache::local::DiskCache;
 use crate::cache::recent::Recent;
-use crate::file::claims::SegmentClaims;
 use crate::file::commit::inline_mover::InlineMover;
 use crate::file::commit::packer::Packer;
 use crate::file::commit::writeback;
@@ -22,14 +21,15 @@ use crate::file::open_files::{Files, READ_RESERVE, chunk_share};
 use crate::file::orphan_queue::ClosedOrphans;
 use crate::file::projects::accounts::ProjectAccounts;
 use crate::file::read::chunks::ChunkCache;
-use crate::file::segments::Segments;
-use crate::file::segments::staging::{StagingArea, StagingDisk};
-use crate::file::traffic::Traffic;
-use crate::file::transfers::{NEAR_FETCHES, NEAR_UPLOADS, TransferWindow};
 use crate::file::{damage, garbage, orphans, projects, reclaim};
 use crate::memory::budget::Budget;
 use crate::memory::host::SampleLog;
 use crate::memory::pressure::Level;
+use crate::segments::Segments;
+use crate::segments::claims::SegmentClaims;
+use crate::segments::staging::{StagingArea, StagingDisk};
+use crate::segments::traffic::Traffic;
+use crate::segments::transfers::{NEAR_FETCHES, NEAR_UPLOADS, TransferWindow};
 
 /// The limit of closed files that wait for a background commit. Beyond it, a close commits at once.
 const CLOSED_MAX: u32 = 1024;

@@ -15,7 +15,6 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::OwnedMutexGuard;
 
 use crate::file::Files;
-use crate::file::claims::SegmentClaim;
 use crate::file::damage::REPORT_WAIT_MAX;
 use crate::file::handle::{HandleId, OpenMode};
 use crate::file::losses::{Loss, LossEvent};
@@ -26,6 +25,7 @@ use crate::file::state::phase::Fencing;
 use crate::file::state::sealed::BlockStatus;
 use crate::file::state::uncommitted::{SavedReceipt, UncommittedKind, UncommittedSummary};
 use crate::file::write::upload::UploadFailure;
+use crate::segments::claims::SegmentClaim;
 
 /// The files that are opened again at once, well below a connection's limit of requests.
 const REOPENS_PARALLEL_MAX: usize = 128;

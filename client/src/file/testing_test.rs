@@ -23,6 +23,7 @@ use crate::file::Files;
 use crate::file::handle::{OpenMode, Opened};
 use crate::file::metadata::{Committed, Metadata, OutgoingCommit};
 use crate::file::receipt::{CommitReceipt, FileFate};
+use crate::segments::metadata::SegmentMetadata;
 
 /// Xorshift: the same seed gives the same test.
 pub(crate) struct Random(u64);
@@ -262,11 +263,27 @@ fn clear(record: &mut FakeFile, from: u64, to: u64) {
     }
 }
 
-impl Metadata for FakeServer {
+impl SegmentMetadata for FakeServer {
     fn supervisor(&self) -> Supervisor {
         Supervisor::default()
     }
 
+    fn stage(&self, session: SessionId, location: String, is_stored: bool) -> BoxFuture<'_, Result<(), FsError>> {
+        let mut staged = self.staged.lock().unwrap();
+        match is_stored {
+            false => drop(staged.insert(session, location)),
+            true => drop(staged.remove(&session)),
+        }
+        Box::pin(async { Ok(()) })
+    }
+
+    fn staged(&self) -> BoxFuture<'_, Result<Vec<(SessionId, String)>, FsError>> {
+        let staged = self.staged.lock().unwrap().clone();
+        Box::pin(async { Ok(staged.into_iter().collect()) })
+    }
+}
+
+impl Metadata for FakeServer {
     fn content(&self, inode: InodeId, offset: u64) -> BoxFuture<'_, Result<Content, FsError>> {
         self.pages.fetch_add(1, Ordering::Relaxed);
         let record = self.files.lock().unwrap().get(&inode).cloned();
@@ -349,20 +366,6 @@ impl Metadata for FakeServer {
     fn segment_id(&self, _: InodeId) -> BoxFuture<'_, Result<SegmentId, FsError>> {
         let sequence = self.sequence.fetch_add(1, Ordering::Relaxed) + 1;
         Box::pin(async move { Ok(SegmentId { session: self.session().unwrap(), sequence }) })
-    }
-
-    fn stage(&self, session: SessionId, location: String, is_stored: bool) -> BoxFuture<'_, Result<(), FsError>> {
-        let mut staged = self.staged.lock().unwrap();
-        match is_stored {
-            false => drop(staged.insert(session, location)),
-            true => drop(staged.remove(&session)),
-        }
-        Box::pin(async { Ok(()) })
-    }
-
-    fn staged(&self) -> BoxFuture<'_, Result<Vec<(SessionId, String)>, FsError>> {
-        let staged = self.staged.lock().unwrap().clone();
-        Box::pin(async { Ok(staged.into_iter().collect()) })
     }
 
     fn shard(&self, _: InodeId) -> ShardId {

@@ -26,8 +26,8 @@ use crate::file::handle::HandleId;
 use crate::file::open_handle::FileHandle;
 use crate::file::state::quota::exceeded;
 use crate::file::state::sealed::SealedBlock;
-use crate::file::traffic::count;
 use crate::memory::budget::{MemoryGrant, Purpose};
+use crate::segments::traffic::count;
 
 /// How long a write waits for memory. A slow store uploads a full budget in a fraction of this
 /// time.

@@ -1,6 +1,6 @@
 //! Staged segments in a group: who has them, reading them there, and sending their second copies.
 //!
-//! Not here: keeping and uploading copies (`file/segments/staging/copies.rs`).
+//! Not here: keeping and uploading copies (`segments/staging/copies.rs`).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;

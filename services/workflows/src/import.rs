@@ -1,7 +1,7 @@
 //! Makes the objects of a bucket appear as files, by metadata alone.
 //!
 //! One task lists the bucket while several pages of keys are published. Not here: reading the
-//! bytes (`client/src/file/segments/foreign.rs`), and retiring the bucket (`import/retirement.rs`).
+//! bytes (`client/src/segments/foreign.rs`), and retiring the bucket (`import/retirement.rs`).
 //!
 //! Invariants:
 //! - No request changes the bucket, or reads more than a byte of an object.

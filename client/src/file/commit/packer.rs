@@ -28,12 +28,12 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
 use crate::detached::detached;
-use crate::file::claims::SegmentClaim;
 use crate::file::metadata::{Metadata, OutgoingCommit};
 use crate::file::receipt::{CommitSender, CommitSenders};
-use crate::file::segments::Segments;
 use crate::file::state::commit::PreparedCommit;
 use crate::file::state::sealed::{SealedBlock, SegmentLocation};
+use crate::segments::Segments;
+use crate::segments::claims::SegmentClaim;
 
 /// The limit of running batches for each queue. One is uploaded while the other is committed.
 const BATCHES_MAX: usize = 2;

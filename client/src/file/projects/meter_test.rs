@@ -9,6 +9,7 @@ use super::*;
 use crate::file::Committed;
 use crate::file::metadata::OutgoingCommit;
 use crate::file::receipt::{CommitReceipt, FileFate};
+use crate::segments::metadata::SegmentMetadata;
 
 const MB: u64 = 1_000_000;
 
@@ -24,11 +25,13 @@ struct ServerState {
     used: u64,
 }
 
-impl Metadata for Server {
+impl SegmentMetadata for Server {
     fn supervisor(&self) -> Supervisor {
         Supervisor::default()
     }
+}
 
+impl Metadata for Server {
     fn take_bandwidth(&self, request: TakeBandwidth) -> BoxFuture<'_, Result<BandwidthGrant, FsError>> {
         let (mut state, now) = (self.0.lock(), Instant::now());
         if state.is_down {

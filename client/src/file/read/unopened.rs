@@ -11,7 +11,7 @@ use pando_types::{Attr, FsError};
 
 use super::READ_BYTES_MAX;
 use crate::file::Files;
-use crate::file::traffic::count;
+use crate::segments::traffic::count;
 
 impl Files {
     /// Returns `None` if this client has changes of the file that only a handle can see.

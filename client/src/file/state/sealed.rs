@@ -15,9 +15,9 @@ use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use crate::file::claims::SegmentClaim;
 use crate::file::state::dirty::ByteRun;
 use crate::memory::budget::MemoryGrant;
+use crate::segments::claims::SegmentClaim;
 
 /// The upload status of a block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -10,13 +10,13 @@ use pando_metaclient::sent_commit::CommitId;
 use pando_types::{Attr, InodeId, SegmentId, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use crate::file::claims::SegmentClaim;
 use crate::file::handle::HandleId;
 use crate::file::receipt::ReplyPosition;
 use crate::file::state::FileState;
 use crate::file::state::pending::PendingChange;
 use crate::file::state::phase::{CommitPhase, Setback};
 use crate::file::state::sealed::{BlockPiece, BlockStatus, SealedBlock, SegmentLocation};
+use crate::segments::claims::SegmentClaim;
 
 /// What a file loses if the process dies now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -15,10 +15,10 @@ use pando_types::{Errno, Extent, FsError, InodeId};
 
 use super::MEMORY_WAIT_MAX;
 use crate::file::Files;
-use crate::file::claims::SegmentClaim;
 use crate::file::metadata::OutgoingCommit;
 use crate::file::open_file::OpenFile;
 use crate::memory::budget::Purpose;
+use crate::segments::claims::SegmentClaim;
 
 /// The size of the new segments.
 const PIECE_BYTES: u64 = 8 << 20;

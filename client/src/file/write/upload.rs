@@ -17,8 +17,8 @@ use crate::file::Files;
 use crate::file::losses::lost_bytes;
 use crate::file::open_file::OpenFile;
 use crate::file::state::sealed::{BlockStatus, SealedBlock, SegmentLocation};
-use crate::file::transfers::TransferPermit;
 use crate::memory::budget::Purpose;
+use crate::segments::transfers::TransferPermit;
 
 /// How often a block that waits for its upload checks whether memory is short.
 const SPILL_INTERVAL: Duration = Duration::from_millis(50);

@@ -13,6 +13,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use pando_types::input;
 use parking_lot::Mutex;
 
+const LOG_TARGET: &str = "pando_client::file::segments::staging::count";
 /// The number has this width, so that each write replaces all of it.
 const DIGITS: usize = 20;
 
@@ -47,7 +48,7 @@ impl SegmentCount {
         let Some(file) = self.file.as_ref().map(Mutex::lock) else { return };
         let text = format!("{:0DIGITS$}\n", self.latest.load(SeqCst));
         if let Err(error) = file.write_all_at(text.as_bytes(), 0) {
-            tracing::debug!(%error, "the number of staged segments is not saved");
+            tracing::debug!(target: LOG_TARGET, %error, "the number of staged segments is not saved");
         }
     }
 }

@@ -18,9 +18,10 @@ use pando_types::{FsError, SegmentId, SessionId};
 
 use super::StagingArea;
 use super::index::SecondCopy;
-use crate::file::segments::objects::rebuild_object;
 use crate::group::CacheGroup;
+use crate::segments::objects::rebuild_object;
 
+const LOG_TARGET: &str = "pando_client::file::segments::staging::copies";
 /// How often a partner asks its writers whether they are still at work.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after a member has refused to replace a lost copy.
@@ -87,7 +88,7 @@ impl StagingArea {
     pub(super) fn is_folder_gone(&self) -> bool {
         let is_gone = self.disk.staged.missing_directory().is_some();
         if self.second_copies.was_gone.swap(is_gone, SeqCst) != is_gone && is_gone {
-            tracing::warn!(folder = %self.disk.folder.display(), "the staging folder is gone; uploading directly");
+            tracing::warn!(target: LOG_TARGET, folder = %self.disk.folder.display(), "the staging folder is gone; uploading directly");
         }
         is_gone
     }
@@ -133,7 +134,7 @@ impl StagingArea {
             tokio::time::sleep_until(self.second_copies.started + JOINED_TIME).await;
         }
         if let Some(group) = self.group() {
-            tracing::warn!(%id, "the staging disk has lost a segment; a member with a copy is to upload it");
+            tracing::warn!(target: LOG_TARGET, %id, "the staging disk has lost a segment; a member with a copy is to upload it");
             self.set_copy(id, SecondCopy::Needed);
             // The partner's announcement may still be on its way.
             tokio::time::sleep(JOINED_TIME).await;
@@ -213,7 +214,7 @@ impl StagingArea {
             tokio::time::sleep(WATCH_INTERVAL).await;
             abandoned.retain(|id| self.copy_of(*id).is_some());
             if !abandoned.is_empty() {
-                tracing::warn!(segments = abandoned.len(), "uploading copies whose writer is silent or has lost them");
+                tracing::warn!(target: LOG_TARGET, segments = abandoned.len(), "uploading copies whose writer is silent or has lost them");
                 self.adopt(abandoned);
             }
         }
@@ -275,7 +276,7 @@ impl StagingArea {
     async fn remove_record(&self, session: SessionId) -> Result<(), FsError> {
         match self.metadata.staged().await?.into_iter().find(|(staged, _)| *staged == session) {
             Some((_, location)) if location != self.disk.location => {
-                tracing::info!(location, "the store has all copies that were kept for a writer that is gone");
+                tracing::info!(target: LOG_TARGET, location, "the store has all copies that were kept for a writer that is gone");
                 self.metadata.report_lost(session, location).await
             }
             _ => Ok(()),

@@ -21,8 +21,8 @@ use tokio::time::Instant;
 use self::policy::WindowPolicy;
 
 /// The uploads and the prefetch requests that keep a near store busy.
-pub(super) const NEAR_UPLOADS: u32 = 8;
-pub(super) const NEAR_FETCHES: u32 = 16;
+pub(crate) const NEAR_UPLOADS: u32 = 8;
+pub(crate) const NEAR_FETCHES: u32 = 16;
 
 /// The window counts in this unit, so that small transfers are limited in number too.
 const UNIT_BYTES: u64 = 1 << 20;
@@ -61,7 +61,7 @@ pub(crate) struct TransferPermit {
 struct Waiting<'a>(&'a AtomicUsize);
 
 impl TransferWindow {
-    pub(super) fn for_store(store: &Store, bytes_max: u64, near_transfers: u32) -> Arc<TransferWindow> {
+    pub(crate) fn for_store(store: &Store, bytes_max: u64, near_transfers: u32) -> Arc<TransferWindow> {
         if store.is_far() { TransferWindow::adaptive(bytes_max) } else { TransferWindow::fixed(near_transfers) }
     }
 

@@ -14,7 +14,7 @@ use pando_types::limits::CHECKSUM_BLOCK_BYTES;
 use pando_types::{Errno, SegmentId};
 
 use crate::cache::recent::Recent;
-use crate::file::Metadata;
+use crate::segments::metadata::SegmentMetadata;
 
 /// How many descriptions are remembered. Twice as many take 3 MB if their keys have usual lengths.
 const OBJECTS_REMEMBERED: usize = 4096;
@@ -23,13 +23,13 @@ const BLOCK_BYTES: u64 = CHECKSUM_BLOCK_BYTES as u64;
 
 /// The imported objects that a client reads.
 pub(super) struct ForeignSegments {
-    metadata: Arc<dyn Metadata>,
+    metadata: Arc<dyn SegmentMetadata>,
     buckets: ForeignBuckets,
     objects: Recent<SegmentId, Arc<ForeignObject>>,
 }
 
 impl ForeignSegments {
-    pub(super) fn new(metadata: Arc<dyn Metadata>) -> ForeignSegments {
+    pub(super) fn new(metadata: Arc<dyn SegmentMetadata>) -> ForeignSegments {
         let buckets = ForeignBuckets::new(Environment::of_process());
         ForeignSegments { metadata, buckets, objects: Recent::new(OBJECTS_REMEMBERED) }
     }

@@ -1,12 +1,16 @@
 //! Reads and writes segments wherever they are: on a staging disk, in a cache group, in the store,
 //! or in the bucket that they were imported from.
 //!
-//! Not here: the staging disk itself (`segments/staging.rs`).
+//! Not here: files, and which of their bytes a segment has (`file.rs`).
 
+pub(crate) mod claims;
 mod foreign;
 mod grouped;
+pub(crate) mod metadata;
 mod objects;
 pub(crate) mod staging;
+pub(crate) mod traffic;
+pub(crate) mod transfers;
 
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
@@ -19,14 +23,14 @@ use pando_types::{InodeId, SegmentId, SessionId};
 use tokio_util::sync::DropGuard;
 
 use crate::cache::recent::Recent;
-use crate::file::claims::{SegmentClaim, SegmentClaims};
-use crate::file::metadata::Metadata;
-use crate::file::segments::foreign::ForeignSegments;
-use crate::file::segments::objects::{read_blocks, rebuild_object};
-use crate::file::segments::staging::StagingArea;
-use crate::file::traffic::{Traffic, count};
 use crate::group::CacheGroup;
 use crate::group::read::{FetchedBlocks, SegmentRead};
+use crate::segments::claims::{SegmentClaim, SegmentClaims};
+use crate::segments::foreign::ForeignSegments;
+use crate::segments::metadata::SegmentMetadata;
+use crate::segments::objects::{read_blocks, rebuild_object};
+use crate::segments::staging::StagingArea;
+use crate::segments::traffic::{Traffic, count};
 
 /// How many segments are remembered as stored. The files of one tree often share segments.
 const STORED_REMEMBERED: usize = 64 << 10;
@@ -51,7 +55,8 @@ pub(crate) struct Segments {
     lost: Arc<Recent<SessionId, Instant>>,
 }
 
-struct Membership {
+/// Dropping it stops the group.
+pub(crate) struct Membership {
     group: Arc<CacheGroup>,
     _stop: DropGuard,
 }
@@ -61,7 +66,7 @@ impl Segments {
         store: Store,
         staging: Option<Arc<StagingArea>>,
         traffic: Arc<Traffic>,
-        metadata: Arc<dyn Metadata>,
+        metadata: Arc<dyn SegmentMetadata>,
         claims: Arc<SegmentClaims>,
     ) -> Segments {
         Segments {
@@ -105,7 +110,7 @@ impl Segments {
         self.group.get().map(|membership| &membership.group)
     }
 
-    pub(super) fn holds_pieces(&self) -> bool {
+    pub(crate) fn holds_pieces(&self) -> bool {
         self.group().is_some_and(|group| !group.config.is_take_only)
     }
 
@@ -239,10 +244,7 @@ impl Segments {
     }
 
     /// The staging disk, if it has the segment.
-    pub(super) fn disk(&self, id: SegmentId) -> Option<&Store> {
+    pub(crate) fn disk(&self, id: SegmentId) -> Option<&Store> {
         self.staging.as_ref()?.find(id)
     }
 }
-
-#[cfg(test)]
-mod staging_test;

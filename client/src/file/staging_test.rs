@@ -1,20 +1,20 @@
 //! Tests of open files with a staging disk, while the store refuses uploads and after it recovers.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use pando_metaclient::mount_state::MountState;
-use pando_segments::{Fault, StoreOperation};
-use pando_types::{Errno, FsError};
+use pando_segments::{Fault, Store, StoreOperation};
+use pando_types::{Errno, FsError, InodeId};
 use tempfile::TempDir;
 
-use super::*;
 use crate::file::handle::OpenMode;
 use crate::file::open_files::READ_RESERVE;
-use crate::file::segments::staging::{Staging, StagingDisk};
 use crate::file::testing::{FakeServer, Random, server, store};
 use crate::file::unstored::Unstored;
 use crate::file::{Buffers, Files};
+use crate::segments::staging::{Staging, StagingDisk};
 
 const MIB: usize = 1 << 20;
 const FILE: InodeId = InodeId(1);

@@ -1,31 +1,27 @@
-//! Connects a client's segments with a cache group: joining, what a member serves, and warming.
+//! Joins a cache group, and warms it with a file.
 //!
-//! Not here: the group itself (`group.rs`).
+//! Not here: the group itself (`group.rs`), and what a member serves (`segments/grouped.rs`).
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use pando_metaclient::Meta;
-use pando_segments::{SegmentError, Store};
-use pando_types::cache_group::MemberId;
-use pando_types::cache_group::message::{PIECE_BYTES, PieceId, PieceRange};
+use pando_types::cache_group::message::{PIECE_BYTES, PieceId};
 use pando_types::pando_attributes::{GroupWarmResult, GroupWarmStep};
-use pando_types::{Errno, FsError, InodeId, SegmentId};
+use pando_types::{Errno, FsError, InodeId};
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
-use super::{Membership, Segments, read_blocks};
 use crate::file::Files;
+use crate::group::CacheGroup;
 use crate::group::config::CacheGroupConfig;
 use crate::group::held::HeldPieces;
 use crate::group::held::disk::PieceDisk;
 use crate::group::read::{SegmentRead, WarmedPiece};
-use crate::group::{CacheGroup, SegmentSource, SourceBytes};
+use crate::segments::Membership;
 
+const LOG_TARGET: &str = "pando_client::file::segments::grouped";
 /// One call warms so much of a file, so that its caller can show progress and be interrupted.
 const WARM_STEP_BYTES: u64 = 512 << 20;
 const WARMED_PARALLEL_MAX: usize = 64;
@@ -58,24 +54,27 @@ impl Files {
             disk = self.open_piece_disk(tenant).await;
         }
         let memory_bytes = config.held_memory_bytes(disk.is_some());
-        let source = Arc::new(Segments { group: Arc::default(), ..self.segments.clone() });
+        let source = self.segments.group_source();
         let held = HeldPieces::new(disk, memory_bytes);
         let group = CacheGroup::new(config, scope, access, network, held, source, meta.supervisor().clone());
-        let membership = Membership { group: group.clone(), _stop: group.stop.clone().drop_guard() };
+        let membership = Membership::new(&group);
         group.share_buffers(*self.pressure.borrow(), self.budget.limit());
         if let Some((listener, address)) = listener {
             group.serve(listener, address, staging.is_some()).await;
         }
         group.join(meta.clone()).await.map_err(|error| error.detail)?;
-        staging.iter().for_each(|staging| staging.enter_group(&group));
-        self.segments.group.get_or_init(|| membership);
+        self.segments.enter_group(membership);
         Ok(())
     }
 
     async fn open_piece_disk(&self, tenant: String) -> Option<PieceDisk> {
         let cache = self.local.clone()?;
         let opened = spawn_blocking(move || PieceDisk::open(cache, &tenant)).await.ok()?;
-        opened.inspect_err(|error| tracing::warn!(%error, "the cache group goes on without the local cache")).ok()
+        opened
+            .inspect_err(
+                |error| tracing::warn!(target: LOG_TARGET, %error, "the cache group goes on without the local cache"),
+            )
+            .ok()
     }
 
     /// See [`crate::Client::drop_group_pieces`].
@@ -83,7 +82,7 @@ impl Files {
         if let Some(cache) = self.local.clone() {
             spawn_blocking(move || {
                 if let Err(error) = cache.delete_pieces() {
-                    tracing::warn!(%error, "the pieces of an earlier cache group stay in the local cache");
+                    tracing::warn!(target: LOG_TARGET, %error, "the pieces of an earlier cache group stay in the local cache");
                 }
             });
         }
@@ -146,64 +145,5 @@ impl Files {
             WarmedPiece::StoreFailed if piece.segment.is_logged() => Ok(true),
             WarmedPiece::StoreFailed => Err(FsError::unavailable("a member of the cache group cannot read the store")),
         }
-    }
-}
-
-fn read_of(range: PieceRange) -> SegmentRead {
-    SegmentRead {
-        segment: range.piece.segment,
-        range: range.in_segment(),
-        is_near_end: range.is_near_end,
-        is_direct: true,
-    }
-}
-
-/// The read has cached the length.
-async fn with_length(store: &Store, segment: SegmentId, bytes: Bytes) -> Result<SourceBytes, SegmentError> {
-    Ok(SourceBytes { bytes, segment_bytes: store.length(segment).await? })
-}
-
-impl SegmentSource for Segments {
-    fn read_stored(&self, range: PieceRange) -> BoxFuture<'_, Result<SourceBytes, SegmentError>> {
-        Box::pin(async move {
-            let mut read = read_of(range);
-            if !read.segment.is_foreign() {
-                return with_length(&self.store, read.segment, self.fetch_stored(&read).await?.1).await;
-            }
-            let segment_bytes = self.foreign.describe(read.segment).await?.bytes;
-            read.range.end = read.range.end.min(segment_bytes);
-            Ok(SourceBytes { bytes: self.fetch_stored(&read).await?.1, segment_bytes })
-        })
-    }
-
-    fn read_staged(&self, range: PieceRange) -> BoxFuture<'_, Option<SourceBytes>> {
-        Box::pin(async move {
-            let disk = self.disk(range.piece.segment)?;
-            let (_, bytes) = read_blocks(disk, &read_of(range)).await.ok()?;
-            with_length(disk, range.piece.segment, bytes).await.ok()
-        })
-    }
-
-    fn is_staged(&self, segment: SegmentId) -> bool {
-        self.disk(segment).is_some()
-    }
-
-    fn takes_copy(&self, object_bytes: u64) -> bool {
-        self.staging.as_ref().is_some_and(|staging| staging.takes_copy(object_bytes))
-    }
-
-    fn keep_copy(&self, segment: SegmentId, object: Bytes, writer: MemberId) -> BoxFuture<'_, bool> {
-        Box::pin(async move {
-            let Some(staging) = &self.staging else { return false };
-            staging.keep_copy(segment, object, writer).await
-        })
-    }
-
-    fn drop_copy(&self, segment: SegmentId) -> BoxFuture<'_, ()> {
-        Box::pin(async move {
-            if let Some(staging) = &self.staging {
-                staging.drop_copy(segment).await;
-            }
-        })
     }
 }

@@ -3,7 +3,7 @@
 //! A *staged* segment is committed before its upload, so that `close` and `fsync` need not wait for
 //! the store. A *spilled* segment is only here to free memory, and is committed after its upload.
 //!
-//! Not here: which blocks are staged or spilled (`write/upload.rs`), opening the folder
+//! Not here: which blocks are staged or spilled (`file/write/upload.rs`), opening the folder
 //! (`staging/folder.rs`), the servers' records (`staging/registration.rs`), and second copies in a
 //! cache group (`staging/copies.rs`).
 //!
@@ -39,11 +39,12 @@ use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 pub use self::folder::Staging;
 pub(crate) use self::folder::StagingDisk;
 use self::index::{CopyState, DiskIndex, DiskSegment, SecondCopy};
-use crate::file::metadata::Metadata;
-use crate::file::traffic::{Traffic, count};
-use crate::file::transfers::{NEAR_UPLOADS, TransferWindow};
 use crate::memory::budget::{Budget, MemoryGrant, Purpose};
+use crate::segments::metadata::SegmentMetadata;
+use crate::segments::traffic::{Traffic, count};
+use crate::segments::transfers::{NEAR_UPLOADS, TransferWindow};
 
+const LOG_TARGET: &str = "pando_client::file::segments::staging";
 /// The budget divided by this is reserved for segments that are copied from the disk to the store.
 const COPY_SHARE: u64 = 8;
 /// The most copies for which memory is reserved. Further ones use free memory.
@@ -61,7 +62,7 @@ pub(crate) struct StagingArea {
     disk: StagingDisk,
     store: Store,
     traffic: Arc<Traffic>,
-    metadata: Arc<dyn Metadata>,
+    metadata: Arc<dyn SegmentMetadata>,
     index: Mutex<DiskIndex>,
     /// The sessions that the servers know to have segments on this disk.
     registered: tokio::sync::Mutex<HashSet<SessionId>>,
@@ -88,7 +89,7 @@ impl StagingArea {
         mut disk: StagingDisk,
         store: Store,
         traffic: Arc<Traffic>,
-        metadata: Arc<dyn Metadata>,
+        metadata: Arc<dyn SegmentMetadata>,
         budget: &Arc<Budget>,
     ) -> Arc<StagingArea> {
         let segment = SEGMENT_BYTES_MAX as u64;
@@ -137,7 +138,7 @@ impl StagingArea {
         let written = self.write(id, object.clone(), true, SecondCopy::None);
         let (written, registered, is_copied) = futures::join!(written, registration, self.send_copy(id, &object));
         if let (true, Err(error)) = (written, &registered) {
-            tracing::warn!(%error, "cannot register the staging disk with the servers; uploading directly");
+            tracing::warn!(target: LOG_TARGET, %error, "cannot register the staging disk with the servers; uploading directly");
         }
         let is_staged = written && registered.is_ok() && is_copied;
         if is_staged {
@@ -171,7 +172,7 @@ impl StagingArea {
         }
         let written = self.disk.store(is_staged).put(id, object).await;
         if let Err(error) = &written {
-            tracing::warn!(%error, "cannot write to the staging disk; uploading directly");
+            tracing::warn!(target: LOG_TARGET, %error, "cannot write to the staging disk; uploading directly");
             self.delete(id).await;
         }
         written.is_ok()
@@ -274,7 +275,7 @@ impl StagingArea {
         self.release_copy(id, segment.copy);
         self.save_count().await;
         if let Err(error) = self.disk.store(segment.is_staged).delete(id).await {
-            tracing::debug!(%error, "a segment is left on the staging disk until the next start");
+            tracing::debug!(target: LOG_TARGET, %error, "a segment is left on the staging disk until the next start");
         }
     }
 
@@ -335,7 +336,7 @@ impl StagingArea {
             Ok(()) => Ok(()),
             Err(error @ (SegmentError::Corrupt { .. } | SegmentError::Missing { .. })) => {
                 // The file stays on the disk, so that an operator can try to recover data from it.
-                tracing::error!(%error, "staged bytes are lost; the file ranges that need them cannot be read");
+                tracing::error!(target: LOG_TARGET, %error, "staged bytes are lost; the file ranges that need them cannot be read");
                 let files = self.lock().files.remove(&id).map(|files| files.inodes).unwrap_or_default();
                 self.note_lost(id, files);
                 let mut index = self.lock();
@@ -346,7 +347,7 @@ impl StagingArea {
                 Ok(())
             }
             Err(error) => {
-                tracing::warn!(%error, "staged bytes cannot be stored yet");
+                tracing::warn!(target: LOG_TARGET, %error, "staged bytes cannot be stored yet");
                 Err(error)
             }
         }

@@ -20,6 +20,7 @@ use pando_types::{Format, FsError, SegmentId, SessionId};
 use super::count::SegmentCount;
 use super::saved::{SavedStaging, SegmentFiles};
 
+const LOG_TARGET: &str = "pando_client::file::segments::staging::folder";
 /// The location and size of the staging disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Staging {
@@ -84,7 +85,7 @@ impl StagingDisk {
         let (count, counted) = SegmentCount::open(&config.folder.join(format!("count-{cluster}")));
         let missing = counted.map(|counted| counted.saturating_sub(left.len() as u64));
         if let Some(missing @ 1..) = missing {
-            tracing::error!(
+            tracing::error!(target: LOG_TARGET,
                 folder,
                 missing,
                 "segments are gone from the staging folder; their bytes are lost unless they have a second copy"
