@@ -72,7 +72,9 @@ impl Files {
         {
             return Err(error);
         }
-        file.with(|state| state.writes_are_complete(Some(handle.id)));
+        if file.query(FileState::has_unfinished_append) {
+            file.with(|state| state.writes_are_complete(Some(handle.id)));
+        }
         if !file.is_clean() && !self.table.is_orphan(file.inode) && !self.close_later(file) {
             handle.mark_reported(self.commit(file).await)?;
         }
@@ -169,7 +171,9 @@ impl Files {
         handle.report_failure()?;
         if !handle.file.is_clean() {
             // The kernel sends an fsync only after the running writes of the file have ended.
-            handle.file.with(|state| state.writes_are_complete(None));
+            if handle.file.query(FileState::has_unfinished_append) {
+                handle.file.with(|state| state.writes_are_complete(None));
+            }
             handle.mark_reported(self.commit(&handle.file).await)?;
         }
         if handle.mode.write {

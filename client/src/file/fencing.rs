@@ -28,10 +28,10 @@ impl Files {
 
     /// Drops the changes that were made under a lost lock. The handles report that error too.
     pub(super) fn check_fence(&self, file: &OpenFile) -> Result<(), FsError> {
-        let checked = file.with(|state| match state.fence() {
-            Some(_) => state.check_fence(self.metadata.session(), self.last_handle()),
-            None => Ok(()),
-        });
+        if file.query(|state| state.fence().is_none()) {
+            return Ok(());
+        }
+        let checked = file.with(|state| state.check_fence(self.metadata.session(), self.last_handle()));
         checked.inspect_err(|error| self.failed(file, error))
     }
 

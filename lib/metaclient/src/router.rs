@@ -58,6 +58,7 @@ enum Choice {
 }
 
 /// Fails once a background task of a client has panicked, because its work is left half done.
+#[inline]
 pub fn check_no_panic(supervisor: &Supervisor) -> Result<(), FsError> {
     match supervisor.first_panic() {
         None => Ok(()),

@@ -22,6 +22,8 @@ use crate::suspension::Suspension;
 const PANIC_EXIT_CODE: i32 = 101;
 
 static ENDS_PROCESS: AtomicBool = AtomicBool::new(false);
+/// Each call of a client asks for a panic, and this spares it two cache misses.
+static HAS_PANICKED: AtomicBool = AtomicBool::new(false);
 
 thread_local! {
     /// The background task that this thread polls. A panic hook takes no arguments.
@@ -32,8 +34,20 @@ thread_local! {
 #[derive(Default)]
 pub(crate) struct TaskOwner {
     /// Describes the first panic among them.
-    pub first_panic: OnceLock<String>,
+    first_panic: OnceLock<String>,
     pub suspension: Suspension,
+}
+
+impl TaskOwner {
+    pub fn first_panic(&self) -> Option<&str> {
+        self.first_panic.get().map(String::as_str)
+    }
+}
+
+/// Whether a background task of this process has panicked.
+#[inline]
+pub(crate) fn has_any_panicked() -> bool {
+    HAS_PANICKED.load(Ordering::Acquire)
 }
 
 pub(crate) fn end_process_on_panic() {
@@ -101,6 +115,7 @@ fn report(name: &str, owner: Option<&TaskOwner>, payload: Box<dyn Any + Send>) -
     if ENDS_PROCESS.load(Ordering::Relaxed) {
         exit(&cause);
     }
+    HAS_PANICKED.store(true, Ordering::Release);
     if owner.is_none_or(|owner| owner.first_panic.set(cause.clone()).is_ok()) {
         tracing::error!("{cause}");
     }

@@ -11,7 +11,7 @@ use tokio::task::{AbortHandle, JoinHandle};
 
 use crate::faults::WorkerFault;
 use crate::health::WorkerProblem;
-use crate::panics::PanicGuard;
+use crate::panics::{PanicGuard, has_any_panicked};
 use crate::process;
 use crate::registry::WorkerRegistry;
 use crate::worker::Worker;
@@ -62,8 +62,9 @@ impl Supervisor {
     }
 
     /// Describes the first panic of a task. From then on, a library must fail every call.
+    #[inline]
     pub fn first_panic(&self) -> Option<&str> {
-        self.registry.owner.first_panic.get().map(String::as_str)
+        if has_any_panicked() { self.registry.owner.first_panic() } else { None }
     }
 
     /// The worst problem of each kind of worker: a stall before a failure, and then the oldest.

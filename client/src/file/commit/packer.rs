@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use pando_segments::Writer;
-use pando_types::command::{Commit, CommitContent, FileCommit, LoggedObject, NewSegment};
+use pando_types::command::{Commit, CommitContent, LoggedObject, NewSegment};
 use pando_types::limits::{
     ENTRY_BYTES_MAX, EXTENTS_PER_COMMIT_MAX, FILES_PER_COMMIT_MAX, LOGGED_BYTES_MAX, LOGGED_DATA_BYTES_MAX,
     OWNERS_PER_SEGMENT_MAX, SEGMENT_BYTES_MAX,
@@ -270,16 +270,16 @@ impl Packer {
         object: Option<LoggedObject>,
         shared: &mut Option<SegmentClaim>,
     ) -> Vec<(Item, BlockLocations)> {
-        let mut commit = Commit { files: Vec::new(), segments: Vec::new() };
-        let mut sent = Vec::new();
+        let mut commit = Commit { files: Vec::with_capacity(stored.len()), segments: Vec::new() };
+        let mut sent = Vec::with_capacity(stored.len());
         let mut senders = CommitSenders::default();
-        for (item, packed) in stored {
-            match file_commit(&item, &packed) {
-                Some((file, segments)) => {
+        for (mut item, packed) in stored {
+            match fill_in_extents(&mut item.prepared, &packed) {
+                Some(segments) => {
                     if let Some(sender) = &item.sender {
                         senders.add_file(sent.len(), sender.clone());
                     }
-                    commit.files.push(file);
+                    commit.files.push(item.prepared.commit.clone());
                     commit.segments.extend(segments);
                     sent.push((item, packed));
                 }
@@ -288,7 +288,6 @@ impl Packer {
         }
         commit.segments.sort_by_key(|s| s.id);
         commit.segments.dedup_by_key(|s| s.id);
-        let contents: Vec<_> = commit.files.iter().map(|f| f.content.clone()).collect();
         let has_segments = !commit.segments.is_empty();
         let is_logged = object.is_some();
         if sent.is_empty() {
@@ -300,24 +299,18 @@ impl Packer {
                 let own =
                     sent.iter().flat_map(|(item, _)| &item.prepared.blocks).filter_map(|block| block.swap_claim(None));
                 own.chain(shared.take_if(|_| has_segments)).for_each(SegmentClaim::confirm);
-                for (((item, packed), content), result) in sent.into_iter().zip(contents).zip(results) {
-                    item.finish(match result {
-                        Ok(attr) => CommitOutcome::Applied(AppliedCommit { attr, content, packed }),
-                        Err(errno) => CommitOutcome::Refused(errno),
-                    });
+                for ((item, packed), result) in sent.into_iter().zip(results) {
+                    item.finish_with_result(result, packed);
                 }
             }
             Ok(_) => sent.into_iter().for_each(|(item, _)| {
                 item.finish(CommitOutcome::Failed(FsError::bug("the metadata server answered for other files")));
             }),
             Err(error) if error.errno == Errno::ENOSPC => {
-                let needs_room =
-                    |content: &CommitContent| !content.inline().is_empty() || !content.extents().is_empty();
-                let (full, others): (Vec<_>, Vec<_>) =
-                    sent.into_iter().zip(contents).partition(|(_, content)| needs_room(content));
+                let (full, others): (Vec<_>, Vec<_>) = sent.into_iter().partition(|(item, _)| item.needs_space());
                 let (refused, rest) = if full.is_empty() { (others, full) } else { (full, others) };
-                refused.into_iter().for_each(|((item, _), _)| item.finish(CommitOutcome::Refused(Errno::ENOSPC)));
-                return rest.into_iter().map(|(one, _)| one).collect();
+                refused.into_iter().for_each(|(item, _)| item.finish(CommitOutcome::Refused(Errno::ENOSPC)));
+                return rest;
             }
             Err(error) => sent.into_iter().for_each(|(item, _)| item.finish(CommitOutcome::Failed(error.clone()))),
         }
@@ -354,6 +347,19 @@ impl Item {
     fn finish(self, outcome: CommitOutcome) {
         // The caller may have been cancelled.
         let _ = self.outcome.send(outcome);
+    }
+
+    fn finish_with_result(self, result: Result<Attr, Errno>, packed: BlockLocations) {
+        let content = self.prepared.commit.content;
+        let _ = self.outcome.send(match result {
+            Ok(attr) => CommitOutcome::Applied(AppliedCommit { attr, content, packed }),
+            Err(errno) => CommitOutcome::Refused(errno),
+        });
+    }
+
+    fn needs_space(&self) -> bool {
+        let content = &self.prepared.commit.content;
+        !content.inline().is_empty() || !content.extents().is_empty()
     }
 
     fn data_bytes(&self) -> usize {
@@ -398,7 +404,10 @@ fn pack(batch: &[Item], segment: SegmentId) -> (Vec<Bytes>, Vec<BlockLocations>)
 
 /// Takes as many items from the front as fit into a batch, and at least one.
 fn next_batch(waiting: &mut VecDeque<Item>, data_bytes_max: usize) -> Vec<Item> {
-    let (mut batch, mut data, mut extents, mut command): (Vec<Item>, _, _, _) = (Vec::new(), 0, 0, 0);
+    let mut batch = Vec::with_capacity(waiting.len().min(FILES_PER_COMMIT_MAX));
+    let mut data = 0;
+    let mut extents = 0;
+    let mut command = 0;
     while let Some(item) = waiting.front() {
         data += item.data_bytes();
         extents += item.extents();
@@ -415,13 +424,13 @@ fn next_batch(waiting: &mut VecDeque<Item>, data_bytes_max: usize) -> Vec<Item> 
     batch
 }
 
-/// The item's part of the command, and the segments that it refers to. Returns `None` if a block is
-/// not stored.
-fn file_commit(item: &Item, packed: &BlockLocations) -> Option<(FileCommit, Vec<NewSegment>)> {
-    let mut commit = item.prepared.commit.clone();
+/// Returns the segments that the extents refer to, or `None` if a block is not stored.
+fn fill_in_extents(prepared: &mut PreparedCommit, packed: &BlockLocations) -> Option<Vec<NewSegment>> {
     let mut segments = Vec::new();
-    if let CommitContent::Extents(extents) | CommitContent::Appended { extents, .. } = &mut commit.content {
-        for piece in &item.prepared.pieces {
+    if let CommitContent::Extents(extents) | CommitContent::Appended { extents, .. } = &mut prepared.commit.content {
+        // An earlier attempt may have used another segment.
+        extents.clear();
+        for piece in &prepared.pieces {
             let shared =
                 packed.iter().find(|(block, _)| block.sequence == piece.block.sequence).map(|(_, location)| *location);
             let location = shared.or_else(|| piece.block.location())?;
@@ -432,7 +441,7 @@ fn file_commit(item: &Item, packed: &BlockLocations) -> Option<(FileCommit, Vec<
             segments.push(NewSegment { id: location.segment, length: location.length });
         }
     }
-    Some((commit, segments))
+    Some(segments)
 }
 
 /// Appends an extent, or extends the last one if the two are contiguous.

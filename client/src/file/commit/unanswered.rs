@@ -12,6 +12,7 @@ use crate::file::Files;
 use crate::file::losses::lost_bytes;
 use crate::file::open_file::OpenFile;
 use crate::file::receipt::{CommitReceipt, FileFate};
+use crate::file::state::FileState;
 
 /// The pause before each question in the background.
 const QUESTION_PAUSE: Duration = Duration::from_secs(1);
@@ -23,7 +24,9 @@ impl Files {
         if let Some(receipt) = file.query(|state| state.unanswered().cloned()) {
             Box::pin(self.ask_and_apply(file, receipt)).await.inspect_err(|error| self.server_failed(file, error))?;
         }
-        file.with(|state| state.drop_abandoned());
+        if file.query(FileState::is_abandoned) {
+            file.with(FileState::drop_abandoned);
+        }
         Ok(())
     }
 

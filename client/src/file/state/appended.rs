@@ -54,6 +54,10 @@ impl FileState {
         self.unfinished.take_if(|write| write.until.is_some() && by(write));
     }
 
+    pub(crate) fn has_unfinished_append(&self) -> bool {
+        self.unfinished.is_some()
+    }
+
     /// Whether a commit would tear a write that appends.
     pub(crate) fn is_being_appended(&self, now: Instant) -> bool {
         self.unfinished.as_ref().is_some_and(|write| write.until.is_none_or(|until| now < until))

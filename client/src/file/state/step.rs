@@ -52,9 +52,10 @@ impl FileState {
         if matches!(phase, FilePhase::Clean | FilePhase::Lost) {
             assert!(self.dirty.written().is_empty() && self.sealed.len() == 0, "a {phase:?} file has no unsaved bytes");
             assert!(phase == before || !self.events.is_empty(), "changes end by a commit or a recorded loss");
+        } else {
+            assert!(!self.has_bytes_from(self.size()), "unsaved bytes lie within the size");
         }
         assert!(phase.may_follow(before), "{phase:?} cannot follow {before:?}");
-        assert!(!self.has_bytes_from(self.size()), "unsaved bytes lie within the size");
         assert!(self.deferred.is_none() || self.active.is_some(), "attributes wait only for a commit");
         assert!(!self.fencing.has_lost_lock || self.fence().is_none(), "a lost lock has no fence");
     }

@@ -144,7 +144,7 @@ impl Kv for RocksKv {
     type View<'a> = RocksView<'a>;
 
     fn view(&self) -> RocksView<'_> {
-        RocksView { db: &self.db, snapshot: self.db.snapshot() }
+        RocksView { db: &self.db, point_reads: OnceLock::new(), snapshot: self.db.snapshot() }
     }
 
     fn write(&self, batch: Batch) -> Result<(), KvError> {
@@ -166,6 +166,8 @@ impl Kv for RocksKv {
 /// A view of a [`RocksKv`].
 pub struct RocksView<'a> {
     db: &'a DB,
+    /// Shared by all its reads, because building the options takes an allocation.
+    point_reads: OnceLock<ReadOptions>,
     snapshot: Snapshot<'a>,
 }
 
@@ -215,9 +217,14 @@ impl RocksView<'_> {
         Ok(cursor.status()?)
     }
 
-    fn range(&self, from: &[u8], to: &[u8]) -> ReadOptions {
+    fn options(&self) -> ReadOptions {
         let mut options = ReadOptions::default();
         options.set_snapshot(&self.snapshot);
+        options
+    }
+
+    fn range(&self, from: &[u8], to: &[u8]) -> ReadOptions {
+        let mut options = self.options();
         options.set_iterate_lower_bound(from);
         options.set_iterate_upper_bound(to);
         options
@@ -233,7 +240,8 @@ fn are_near(key: &[u8], other: &[u8]) -> bool {
 
 impl View for RocksView<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, KvError> {
-        Ok(self.snapshot.get_pinned(key)?.map(|value| value.to_vec()))
+        let options = self.point_reads.get_or_init(|| self.options());
+        Ok(self.db.get_pinned_opt(key, options)?.map(|value| value.to_vec()))
     }
 
     /// The files of a directory mostly have ids near each other. A cursor reads them without a
