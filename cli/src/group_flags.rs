@@ -15,13 +15,13 @@ const MEMORY_BYTES_MIN: u64 = 16 << 20;
 // The flags of a verb that only reads from a group.
 #[derive(Debug, clap::Args)]
 pub struct GroupReaderFlags {
-    /// Use one cache together with all clients of this tenant that give the same name
+    /// Share a distributed cache with all clients of this tenant that use the same name
     #[arg(long, value_name = "NAME", env = "PANDO_CACHE_GROUP", help_heading = HEADING)]
     cache_group: Option<CacheGroupName>,
-    /// Without TLS, permit members on other machines; whoever reaches their ports is trusted
+    /// Without TLS, permit members on other machines; anyone who can reach their ports is trusted
     #[arg(long, env = "PANDO_CACHE_ALLOW_REMOTE", help_heading = HEADING)]
     cache_allow_remote: bool,
-    /// Rack of this machine: data that many want enters each rack once
+    /// Rack of this machine; data that many members read is sent to each rack only once
     #[arg(long, value_name = "NAME", env = "PANDO_RACK", help_heading = HEADING)]
     rack: Option<String>,
 }
@@ -35,15 +35,15 @@ pub struct GroupMemberFlags {
     /// [default: 1G without a local cache, else 0]
     #[arg(long, value_name = "SIZE", value_parser = memory, requires = "cache_group", env = "PANDO_CACHE_GROUP_MEMORY", help_heading = HEADING)]
     cache_memory: Option<u64>,
-    /// HOST:PORT at which the other members connect [default: a free port, at the address that
-    /// leads to the metadata servers]
+    /// HOST:PORT at which the other members connect [default: a free port, at this machine's
+    /// address on the route to the metadata servers]
     #[arg(long, value_name = "ADDRESS", value_parser = address, requires = "cache_group", env = "PANDO_CACHE_LISTEN", help_heading = HEADING)]
     cache_listen: Option<SocketAddr>,
-    /// Read from the group, but hold nothing for it: for short-lived machines
+    /// Read from the group, but cache no data for it; for short-lived machines
     #[arg(long, requires = "cache_group", conflicts_with_all = ["cache_memory", "cache_listen"], env = "PANDO_CACHE_TAKE_ONLY", help_heading = HEADING)]
     cache_take_only: bool,
-    /// Members with the same name keep no second copies for each other [default: one name for all
-    /// that share a kernel]
+    /// Name of this machine; members with the same name keep no second copies for each other
+    /// [default: the same name for all members that share a kernel]
     #[arg(long, value_name = "NAME", env = "PANDO_MACHINE", help_heading = HEADING)]
     machine: Option<String>,
 }

@@ -41,11 +41,11 @@ pub struct MountFlags {
     /// repeated
     #[arg(long, value_name = "PATH", requires = "staging", value_delimiter = ',', env = "PANDO_STAGED")]
     staged: Vec<String>,
-    /// Record the host's memory state and the mount's reaction in this file, twice a second
+    /// Record the host's memory state and the mount's reaction in this file, twice per second
     #[arg(long, value_name = "FILE", env = "PANDO_MEMORY_LOG")]
     memory_log: Option<PathBuf>,
-    /// Make every new name durable before its call returns, also in a directory that only this
-    /// mount uses
+    /// Make every new directory entry durable before the system call returns, even in a directory
+    /// that only this mount uses
     #[arg(long, env = "PANDO_SYNC_NAMES")]
     sync_names: bool,
     /// In a directory that only this mount uses, store new files of up to 1 MiB shortly after
@@ -53,15 +53,15 @@ pub struct MountFlags {
     #[arg(long, env = "PANDO_ASYNC_CLOSE", conflicts_with = "sync_names")]
     async_close: bool,
     /// In any directory that only this mount uses, let creates, unlink, rmdir and renames of empty
-    /// files return before they are durable; O_EXCL then is no lock between mounts
+    /// files return before they are durable; O_EXCL then does not work as a lock between mounts
     #[arg(long, env = "PANDO_ASYNC_NAMES", conflicts_with = "sync_names")]
     async_names: bool,
-    /// Disable the kernel's caching of names, attributes and content: for large trees with random
-    /// access
+    /// Disable the kernel's caching of directory entries, attributes and data; for large trees with
+    /// random access
     #[arg(long, env = "PANDO_NO_CACHE")]
     no_cache: bool,
-    /// Offer no socket to programs on this host, so that the kernel checks every access; batches of
-    /// the Python package are then slower, and `status`, `report` and `query` need their own --tls
+    /// Disable the mount's socket for local programs, so that the kernel checks every access; batch
+    /// calls in Python are then slower, and `status`, `report` and `query` need their own --tls
     #[arg(long, env = "PANDO_NO_SOCKET")]
     no_socket: bool,
     /// Do not record which jobs read and write in which directories, nor how many bytes are read
@@ -82,7 +82,7 @@ pub struct MountFlags {
     /// Go to the background once the mount is ready
     #[arg(long, env = "PANDO_DAEMON")]
     pub daemon: bool,
-    /// Take over the running mount with this program and these options, while its files stay open.
+    /// Take over the running mount with this binary and these options, while its files stay open.
     /// `pando mount --replace DIR` keeps the options
     #[arg(long, env = "PANDO_REPLACE")]
     pub replace: bool,

@@ -31,8 +31,8 @@ pub struct QuotaFlags {
     /// removes it
     #[arg(long, value_name = "COUNT", value_parser = count::<u64>, env = "PANDO_QUOTA_SOFT_INODES")]
     soft_inodes: Option<Setting<u64>>,
-    /// Time above a soft limit after which that limit is hard [default: 7days, or the current
-    /// value]
+    /// Grace period: how long usage may exceed a soft limit before the limit is enforced
+    /// [default: 7days, or the current value]
     #[arg(long, value_name = "TIME", value_parser = time::parse, env = "PANDO_QUOTA_GRACE")]
     grace: Option<Duration>,
 }
@@ -75,14 +75,15 @@ impl QuotaFlags {
 // The rates and the share of a QoS policy.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub struct QosFlags {
-    /// Limit on metadata operations per second, over all clients; `none` removes it
+    /// Limit on metadata operations per second (IOPS), for all clients together; `none` removes it
     #[arg(long, value_name = "COUNT", value_parser = operation_rate, env = "PANDO_QOS_OPS")]
     ops: Option<Setting<u32>>,
-    /// Limit on bytes per second that all clients read from the object store, like 2G; `none`
-    /// removes it
+    /// Limit on read throughput from the object store, in bytes per second for all clients
+    /// together, like 2G; `none` removes it
     #[arg(long, value_name = "SIZE", value_parser = byte_rate, env = "PANDO_QOS_READ")]
     read: Option<Setting<u64>>,
-    /// Limit on bytes per second that all clients write, like 100MB/s; `none` removes it
+    /// Limit on write throughput, in bytes per second for all clients together, like 100MB/s;
+    /// `none` removes it
     #[arg(long, value_name = "SIZE", value_parser = byte_rate, env = "PANDO_QOS_WRITE")]
     write: Option<Setting<u64>>,
     /// Get N times the usual share of a busy shard, from 1 to 1000; `none` removes it

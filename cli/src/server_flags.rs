@@ -26,7 +26,7 @@ const SCRUB_RATE_MIN: u64 = 64 << 10;
 #[derive(Debug, Default, clap::Args)]
 pub struct ServerFlags {
     /// HOST:PORT to listen on; port 0 picks a free port [default: 127.0.0.1:7420; for `pando up`, a
-    /// free port of 127.0.0.1 that later starts reuse]
+    /// free port on 127.0.0.1, which is reused after a restart]
     #[arg(long, value_name = "ADDRESS", env = "PANDO_LISTEN")]
     listen: Option<String>,
     /// HOST:PORT at which clients and other nodes reach this node [default: the --listen address]
@@ -38,12 +38,12 @@ pub struct ServerFlags {
     pub allow_remote: bool,
     #[command(flatten)]
     pub certificates: TlsFlag,
-    /// Where file bytes are stored: s3://BUCKET[/PREFIX], the same with gs:// or az://, or
+    /// Where file data is stored: s3://BUCKET[/PREFIX], the same with gs:// or az://, or
     /// file:///DIRECTORY
     #[arg(long, value_name = "URL", env = "PANDO_OBJECT_STORE")]
     pub object_store: Option<String>,
     /// Endpoint of the bucket's service, such as an S3-compatible store; credentials come from the
-    /// cloud's own variables and files
+    /// cloud provider's usual environment variables and files
     #[arg(long, value_name = "URL", env = "PANDO_S3_ENDPOINT")]
     pub s3_endpoint: Option<String>,
     /// Memory for the cache of the metadata database, like 2G; at least 4M [default: 256M]
@@ -62,8 +62,8 @@ pub struct ServerFlags {
     /// File with the token of the cluster to join, as `pando node token` prints it
     #[arg(long, value_name = "FILE", env = "PANDO_TOKEN_FILE")]
     token_file: Option<PathBuf>,
-    /// For one configuration on all nodes: the address in --join of the node that founds the
-    /// cluster, if there is none yet. A node that has lost its data then joins again by itself
+    /// Address in --join of the node that creates the cluster if none exists yet, so that all nodes
+    /// can share one configuration. A node that has lost its data then rejoins automatically
     #[arg(long, value_name = "ADDRESS", env = "PANDO_FOUNDER")]
     founder: Option<String>,
     /// Zone of this node: replicas are spread over zones, racks and machines
@@ -75,7 +75,7 @@ pub struct ServerFlags {
     /// Machine of this node, if several nodes share a machine
     #[arg(long, value_name = "NAME", env = "PANDO_MACHINE")]
     machine: Option<String>,
-    /// Keep this node for the tenants that are given this pool
+    /// Reserve this node for the tenants that are assigned to this pool
     #[arg(long, value_name = "NAME", env = "PANDO_POOL")]
     pool: Option<String>,
     /// Replicas per shard of a new cluster, once it has enough nodes: 1, 3, 5 or 7 [default: 3]
@@ -85,19 +85,19 @@ pub struct ServerFlags {
     /// machine that may be paused or migrated
     #[arg(long, env = "PANDO_CONFIRM_READS")]
     confirm_reads: bool,
-    /// How far back the cluster can be restored, like 12h; `off` for no backup; `default` for an
-    /// hour that `pando gc` may shorten [default: as the cluster has it]
+    /// How far back the cluster can be restored, like 12h; `off` for no backup; `default` for one
+    /// hour, which `pando gc` may shorten [default: the cluster's current setting]
     #[arg(long, value_name = "TIME", value_parser = backup_keep, env = "PANDO_BACKUP_KEEP")]
     backup_keep: Option<BackupKeep>,
-    /// Another store for the backup, or `default` for the object store [default: as the cluster has
-    /// it]
+    /// Another store for the backup, or `default` for the object store [default: the cluster's
+    /// current setting]
     #[arg(long, value_name = "URL", env = "PANDO_BACKUP_STORE")]
     backup_store: Option<String>,
-    /// Endpoint of that store, if it is S3-compatible
+    /// Endpoint of --backup-store, if it is S3-compatible
     #[arg(long, value_name = "URL", env = "PANDO_BACKUP_S3_ENDPOINT")]
     backup_s3_endpoint: Option<String>,
-    /// Bytes a second that each node reads from the store to find damage, like 10M, or `off`
-    /// [default: as the cluster has it; off in a new one]
+    /// Bytes per second that each node reads from the store to find damaged data, like 10M, or
+    /// `off` [default: the cluster's current setting; off in a new cluster]
     #[arg(long, value_name = "RATE", value_parser = scrub_rate, env = "PANDO_SCRUB_RATE")]
     scrub_rate: Option<u64>,
 }

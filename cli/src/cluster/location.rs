@@ -20,8 +20,8 @@ use crate::output::escape;
 /// The `--meta` flag.
 #[derive(Debug, Default, Clone, clap::Args)]
 pub struct MetaFlag {
-    /// The cluster, as HOST:PORT[/DIRECTORY] or a mount point; a path that is not in a mount then
-    /// starts there
+    /// The cluster, as HOST:PORT[/DIRECTORY] or a mount point; a path that is not in a mount is
+    /// then relative to it
     #[arg(id = "meta_flag", long = "meta", value_name = "META", global = true)]
     meta: Option<String>,
 }

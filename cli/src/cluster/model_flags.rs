@@ -11,17 +11,17 @@ use super::query_target;
 // A doc comment here would become the help text of the verbs.
 #[derive(Debug, clap::Args)]
 pub struct EndpointFlags {
-    /// Search by meaning, with this OpenAI-compatible endpoint of embeddings; it gets the paths,
-    /// columns and README texts of the things that you can see. Its key is PANDO_EMBEDDINGS_KEY
+    /// Search by meaning, with this OpenAI-compatible embeddings endpoint; it receives the paths,
+    /// columns and README texts that you can see. Its API key is read from PANDO_EMBEDDINGS_KEY
     #[arg(long, value_name = "URL", env = "PANDO_EMBEDDINGS_ENDPOINT", hide_env_values = true)]
     embeddings: Option<String>,
-    /// The name of the model of --embeddings; OpenAI and Ollama need it
+    /// Model name for --embeddings; OpenAI and Ollama need it
     #[arg(long, value_name = "NAME", env = "PANDO_EMBEDDINGS_MODEL")]
     embeddings_model: Option<String>,
     /// Allow an endpoint on another machine without TLS
     #[arg(long, env = "PANDO_MODEL_ALLOW_HTTP")]
     allow_http: bool,
-    /// Wait this long for each answer of the model
+    /// Time limit for each response from the model
     #[arg(long, alias = "model-timeout", value_name = "TIME", value_parser = query_target::duration)]
     #[arg(default_value = "2m", env = "PANDO_MODEL_TIME_MAX")]
     model_time_max: Duration,

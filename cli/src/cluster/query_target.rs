@@ -31,7 +31,7 @@ pub const TIME_DEFAULT: Duration = Duration::from_secs(600);
 #[derive(Debug, clap::Args)]
 pub struct QueryTarget {
     /// A directory in a mount, or HOST:PORT[/DIRECTORY]; with --meta or --data, a directory of the
-    /// file system [default: all of it]
+    /// file system [default: the whole file system]
     #[arg(value_name = "DIR")]
     directory: Option<String>,
     /// HOST:PORT[/DIRECTORY] of metadata servers, or a mount point [default: the server that runs
@@ -44,7 +44,7 @@ pub struct QueryTarget {
     data: Option<PathBuf>,
     #[command(flatten)]
     certificates: TlsFlag,
-    /// Show only what this user can list: a name, or UID:GID[,GID..]. Only root may give this
+    /// Show only what this user can list: a name, or UID:GID[,GID..]. Only root may use this
     #[arg(long = "as", value_name = "USER", env = "PANDO_AS")]
     user: Option<String>,
 }
@@ -52,10 +52,10 @@ pub struct QueryTarget {
 // A doc comment here would become the help text of the verbs.
 #[derive(Debug, Default, clap::Args)]
 pub struct QueryLimitFlags {
-    /// End a query after this time [default: 10m, but 1m for `pando mcp`]
+    /// Stop a query after this time [default: 10m, but 1m for `pando mcp`]
     #[arg(long, alias = "timeout", value_name = "TIME", value_parser = duration, env = "PANDO_QUERY_TIME_MAX")]
     time_max: Option<Duration>,
-    /// End a query that needs more memory than this; at least 64M [default: 1G]
+    /// Stop a query that needs more memory than this; at least 64M [default: 1G]
     #[arg(long, value_name = "SIZE", value_parser = memory, env = "PANDO_QUERY_MEMORY_MAX")]
     memory_max: Option<u64>,
 }

@@ -25,7 +25,7 @@ const FORMULA_STARTS: [char; 6] = ['=', '+', '-', '@', '\t', '\r'];
 // A doc comment here would become the help text of the verbs.
 #[derive(Debug, clap::Args)]
 pub struct CsvFlag {
-    /// Print CSV, with a line of column names; text that begins like a formula gets a ' in front
+    /// Print CSV with a header line; text that begins like a formula is prefixed with '
     #[arg(long, env = "PANDO_CSV")]
     csv: bool,
     /// Print CSV with all text unchanged, for programs; do not open it in a spreadsheet

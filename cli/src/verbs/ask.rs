@@ -15,10 +15,10 @@ use crate::output::{self, Text, rows};
 /// Ask a question about the files in plain words, through a language model of your choice
 ///
 /// The model gets the question, the schema, the time, your user name and the path of DIR. It
-/// answers with a query. A key for its endpoint is taken from PANDO_MODEL_KEY.
+/// answers with a query. The API key for its endpoint is read from PANDO_MODEL_KEY.
 #[derive(Debug, clap::Args)]
 pub struct AskArgs {
-    /// The question, for example "which checkpoints of run-7 can go?"
+    /// The question, for example "which checkpoints of run-7 can be deleted?"
     #[arg(value_name = "QUESTION")]
     question: String,
     #[command(flatten)]
@@ -32,7 +32,8 @@ pub struct AskArgs {
     /// Send the first rows of the result to the model, and print its summary
     #[arg(long, alias = "summarize", env = "PANDO_SUMMARISE")]
     summarise: bool,
-    /// Let the model look at directories, search and lineage before it answers; this sends it names
+    /// Let the model inspect directories, search, and trace lineage before it answers; this sends
+    /// file names to the model
     #[arg(long, env = "PANDO_MODEL_LOOK")]
     look: bool,
     /// Let the model read the start of files, their samples, and README texts

@@ -36,7 +36,7 @@ enum Verb {
 struct NewPointArgs {
     #[command(flatten)]
     cluster: ClusterArgs,
-    /// Store all metadata again, so that the point needs no object of an earlier one
+    /// Store all metadata again, so that the restore point does not depend on earlier ones
     #[arg(long, env = "PANDO_BACKUP_FULL")]
     full: bool,
     /// Time limit

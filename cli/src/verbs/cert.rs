@@ -47,7 +47,7 @@ enum Verb {
         #[arg(default_value = "localhost,127.0.0.1", env = "PANDO_CERT_HOSTS")]
         hosts: Vec<String>,
     },
-    /// Withdraw the certificate of a client or an administrator; its mounts stop working
+    /// Revoke the certificate of a client or an administrator; its mounts stop working
     Revoke(revoke::Revoke),
     /// List the revoked certificates
     Revoked(ClusterArgs),

@@ -19,7 +19,7 @@ use crate::output::{self, Text, escape, human, rows, size};
 const CHECKPOINTS_MAX: u64 = 100_000;
 const PLAN_BYTES_MAX: usize = 64 << 20;
 
-/// Plan which checkpoints can be deleted and what that frees, or apply such a plan
+/// Plan which checkpoints can be deleted and how much space that frees, or apply such a plan
 ///
 /// Review a plan before you apply it: its rules can miss a checkpoint that you still need.
 #[derive(Debug, clap::Args)]
@@ -29,10 +29,10 @@ pub struct CleanupArgs {
     /// Keep the newest N checkpoints of each run
     #[arg(long, value_name = "N", default_value_t = 3, env = "PANDO_CLEANUP_KEEP")]
     keep: u32,
-    /// Keep those that were written or read within this many days
+    /// Keep checkpoints that were written or read within this many days
     #[arg(long, value_name = "N", default_value_t = 7, env = "PANDO_CLEANUP_DAYS")]
     days: u32,
-    /// Also offer checkpoints that a program without a job's name has read, such as a backup
+    /// Also include checkpoints that were read by a program without a job name, such as a backup
     #[arg(long, env = "PANDO_CLEANUP_IGNORE_UNKNOWN_READERS")]
     ignore_unknown_readers: bool,
     /// Write the plan to this new file, with a line for each deletion

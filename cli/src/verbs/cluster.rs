@@ -24,19 +24,19 @@ pub struct ClusterVerbArgs {
 
 #[derive(Debug, clap::Subcommand)]
 enum Verb {
-    /// Say how many nodes the load and the data need, and which to drain
+    /// Show how many nodes are needed for the current load and metadata, and which to drain
     Advise(ClusterArgs),
     /// Change when the cluster heals, splits and merges; without flags, show these settings
     Set(settings::PlacementFlags),
-    /// Announce that nodes will be down on purpose, so that they keep their replicas
+    /// Announce planned downtime, so that nodes keep their replicas while they are down
     Maintenance(settings::MaintenanceArgs),
     /// Raise the feature level after all nodes are upgraded; older servers cannot run afterwards
     Upgrade(ClusterArgs),
     /// Use another object store, after checking that it has all of the cluster's objects
     ///
-    /// Unmount everywhere and copy the objects first. This command copies and deletes nothing.
+    /// Unmount everywhere and copy the objects first. This command does not copy or delete objects.
     MoveStore(MoveStore),
-    /// Continue with one node, after a majority of the nodes is lost for good
+    /// Continue with one node, after a majority of the nodes is permanently lost
     ///
     /// Stop all remaining servers first. Changes that had reached only the lost nodes are lost, and
     /// all other nodes must join again with empty data directories.

@@ -23,7 +23,7 @@ use crate::output::{self, time};
 use crate::runtime::block_on;
 use crate::tls::TlsFlag;
 
-/// Give volumes to the pods of Kubernetes; the Helm chart starts these processes
+/// Provide volumes to Kubernetes pods; the Helm chart starts these processes
 #[derive(Debug, clap::Args)]
 pub struct CsiArgs {
     #[command(subcommand)]
@@ -32,11 +32,11 @@ pub struct CsiArgs {
 
 #[derive(Debug, clap::Subcommand)]
 enum Verb {
-    /// Make, grow and delete volumes and their snapshots; one for each cluster
+    /// Create, expand and delete volumes and their snapshots; run one per cluster
     Controller(ControllerArgs),
-    /// Answer a node's kubelet, and bind volumes into its pods
+    /// Serve a node's kubelet, and bind-mount volumes into its pods
     Node(NodeArgs),
-    /// Run the mounts of a node; they inherit the variables of `pando mount`
+    /// Run the mounts of a node; they inherit the environment variables of `pando mount`
     Mounts(MountsArgs),
 }
 
@@ -55,7 +55,8 @@ struct NodeFlags {
     /// The kubelet's root directory; a container needs it under the same path
     #[arg(long, value_name = "DIR", default_value = "/var/lib/kubelet", env = "PANDO_CSI_KUBELET_DIR")]
     kubelet_dir: PathBuf,
-    /// After SIGTERM, go on for this long while pods use volumes and no successor runs
+    /// After SIGTERM, keep running for up to this long while pods use volumes and no new process
+    /// has taken over
     #[arg(long, value_name = "TIME", default_value = "5m", value_parser = time::parse, env = "PANDO_CSI_STOP_TIMEOUT")]
     stop_timeout: Duration,
 }
@@ -96,7 +97,7 @@ struct MountsArgs {
     /// Directory on a local disk for the mounts with the options `staging` or `staged`
     #[arg(long, value_name = "DIR", env = "PANDO_CSI_STAGING_DIR")]
     staging_dir: Option<PathBuf>,
-    /// End a mount that has had no volume for this long
+    /// Stop a mount that has had no volume for this long
     #[arg(long, value_name = "TIME", default_value = "10m", value_parser = idle_time, env = "PANDO_CSI_IDLE_TIMEOUT")]
     idle_timeout: Duration,
     #[command(flatten)]

@@ -13,7 +13,7 @@ use crate::cluster::{AdminConnection, ClusterArgs};
 use crate::output::{self, ListFormat, NullFlag, Text, human, reported_files};
 use crate::runtime::block_on;
 
-/// List the files that have lost bytes, in a cluster or below a path in a mount
+/// List the files that have lost data, in a cluster or below a path in a mount
 #[derive(Debug, clap::Args)]
 pub struct DamagedArgs {
     #[command(flatten)]

@@ -16,8 +16,8 @@ use crate::output::{self, Text, errors, escape, file_walk, human, size};
 use crate::runtime::block_on;
 use crate::tls::TlsFlag;
 
-/// Show the bytes and inodes of trees; this needs no walk if a tree has a quota or is a tenant's
-/// root
+/// Show the size and inode count of directory trees; no scan is needed if a tree has a quota or is
+/// a tenant's root
 ///
 /// It prints one line for each tree, with units, like `du -sh`, and accepts those two flags.
 #[derive(Debug, clap::Args)]

@@ -25,7 +25,7 @@ pub struct FlushArgs {
     #[arg(long, alias = "time-max", value_name = "TIME", value_parser = time::parse_limit)]
     #[arg(default_value = "1h", env = "PANDO_FLUSH_TIMEOUT")]
     timeout: Duration,
-    /// Wait for all bytes that the mount of PATH has staged so far, without listing any files
+    /// Wait for all data that the mount of PATH has staged so far, without listing any files
     #[arg(long, env = "PANDO_FLUSH_THIS_MOUNT")]
     this_mount: bool,
     #[command(flatten)]

@@ -20,7 +20,7 @@ pub struct FsckArgs {
     #[arg(long, alias = "time-max", value_name = "TIME", value_parser = time::parse_limit)]
     #[arg(default_value = "1h", env = "PANDO_FSCK_TIMEOUT")]
     timeout: Duration,
-    /// Also ask the object store for every object that is in use, and name the files that lack one
+    /// Also check that the object store has every object in use, and list files with missing data
     #[arg(long, env = "PANDO_FSCK_STORE")]
     store: bool,
 }

@@ -20,8 +20,8 @@ pub struct GcArgs {
     #[arg(long, alias = "time-max", value_name = "TIME", value_parser = time::parse_limit)]
     #[arg(default_value = "1h", env = "PANDO_GC_TIMEOUT")]
     timeout: Duration,
-    /// Declare a staging directory lost, named as in `pando status`; files whose bytes were only
-    /// there become unreadable
+    /// Declare a staging directory lost, using its name in `pando status`; files whose data was
+    /// only there become unreadable
     #[arg(long, value_name = "HOST:FOLDER", env = "PANDO_GC_GIVE_UP")]
     give_up: Option<String>,
 }

@@ -26,7 +26,7 @@ use crate::tls::TlsFlag;
 pub struct ImportArgs {
     #[command(subcommand)]
     verb: Option<Verb>,
-    /// The bucket, or a folder in it
+    /// The bucket, or a prefix in it
     #[arg(value_name = "s3://BUCKET[/PREFIX]", required = true)]
     source: Option<String>,
     /// A directory in a mount; it is created if necessary
@@ -35,17 +35,17 @@ pub struct ImportArgs {
     /// Also replace and remove the files whose objects have changed or are gone
     #[arg(long, env = "PANDO_IMPORT_REFRESH")]
     refresh: bool,
-    /// Name the files that --refresh would replace or remove, and change nothing
+    /// List the files that --refresh would replace or remove, and change nothing
     #[arg(long, requires = "refresh", env = "PANDO_IMPORT_DRY_RUN")]
     dry_run: bool,
-    /// Refresh even if the bucket lists no file, hides a folder, or has another address; also
-    /// remove files that were copied in
+    /// Refresh even if the bucket lists no files, omits a directory, or has a different endpoint;
+    /// also remove copied files whose objects are gone
     #[arg(long, requires = "refresh")]
     force: bool,
-    /// Address of the bucket's S3 service, if it is not AWS
+    /// Endpoint of the bucket's S3 service, if it is not AWS
     #[arg(long, value_name = "URL", env = "PANDO_IMPORT_S3_ENDPOINT")]
     s3_endpoint: Option<String>,
-    /// Profile in ~/.aws with the bucket's credentials; every mount needs one of this name
+    /// Profile in ~/.aws with the bucket's credentials; every mount needs a profile of this name
     #[arg(long, value_name = "NAME", env = "PANDO_IMPORT_PROFILE")]
     profile: Option<String>,
     #[command(flatten)]

@@ -12,7 +12,7 @@ use crate::cluster::query_target::{self, QueryLimitFlags, QueryTarget, TIME_DEFA
 use crate::output::{self, human, size};
 use crate::runtime::block_on;
 
-/// Find out what is in models and data sets, for `query` and `report`
+/// Find out what is in models and datasets, for `query` and `report`
 #[derive(Debug, clap::Args)]
 pub struct InsightArgs {
     #[command(subcommand)]
@@ -35,15 +35,15 @@ struct InsightReadArgs {
     /// Keep running, and look for new and changed files after each --interval
     #[arg(long, env = "PANDO_INSIGHT_FOLLOW")]
     follow: bool,
-    /// The pause between two rounds of --follow
+    /// Time between scans with --follow
     #[arg(long, value_name = "TIME", value_parser = query_target::duration, default_value = "5m")]
     #[arg(env = "PANDO_INSIGHT_INTERVAL")]
     interval: Duration,
     /// Skip smaller files, unless their names suggest a model or a dataset
     #[arg(long, value_name = "SIZE", value_parser = size::parse, default_value = "1M", env = "PANDO_INSIGHT_MIN_SIZE")]
     min_size: u64,
-    /// Count the samples of tar, Arrow and JSON Lines files exactly, which can read nearly all
-    /// their bytes
+    /// Count the samples of tar, Arrow and JSON Lines files exactly; this can read nearly all their
+    /// data
     #[arg(long, env = "PANDO_INSIGHT_COUNT_SAMPLES")]
     count_samples: bool,
 }

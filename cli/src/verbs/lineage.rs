@@ -13,10 +13,11 @@ use crate::cluster::query_target::{QueryLimitFlags, QueryTarget, TIME_DEFAULT};
 use crate::output::rows::{self, CsvFlag};
 use crate::output::{self, Text, escape};
 
-/// Show which job wrote a checkpoint and what it had read, or which models have seen a dataset
+/// Show which job wrote a checkpoint and what it had read, or which models have used a dataset
 #[derive(Debug, clap::Args)]
 #[command(mut_arg("directory", |path| path.value_name("PATH").help(
-    "A file or directory in a mount, or HOST:PORT/PATH; with --meta or --data, one of the file system"
+    "A file or directory in a mount, or HOST:PORT/PATH; with --meta or --data, a path in \
+     the file system"
 )))]
 pub struct LineageArgs {
     #[command(flatten)]

@@ -11,7 +11,7 @@ use crate::cluster::query_target::{QueryLimitFlags, QueryTarget};
 /// Assistants give up on a tool after about this time.
 const TIME_DEFAULT: Duration = Duration::from_secs(60);
 
-/// Serve reports and read-only SQL to an AI assistant, by the Model Context Protocol on standard
+/// Serve reports and read-only SQL to an AI assistant, using the Model Context Protocol on standard
 /// input and output
 #[derive(Debug, clap::Args)]
 pub struct McpArgs {

@@ -41,7 +41,7 @@ pub struct MountArgs {
     /// With 2, `close` of a staged file also waits until a member on another machine has the data
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=2), env = "PANDO_STAGED_COPIES", help_heading = HEADING)]
     staged_copies: u8,
-    /// The most bytes per second that are sent as second copies
+    /// Limit on the throughput for sending second copies, in bytes per second
     #[arg(long, value_name = "SIZE", default_value = "2G", value_parser = copy_rate, env = "PANDO_STAGED_COPY_RATE", help_heading = HEADING)]
     staged_copy_rate: u64,
     #[command(flatten)]

@@ -11,7 +11,7 @@ use crate::cluster::project_target::{ProjectScope, ProjectTarget};
 use crate::output::{self, Text, escape, projects};
 use crate::project_flags::QosFlags;
 
-/// Limit the operations and bytes per second of directory trees and tenants, and set their shares
+/// Limit the metadata IOPS and the throughput of directory trees and tenants, and set their shares
 #[derive(Debug, clap::Args)]
 pub struct QosArgs {
     #[command(subcommand)]
@@ -20,7 +20,8 @@ pub struct QosArgs {
 
 #[derive(Debug, clap::Subcommand)]
 enum Verb {
-    /// Set or change limits and shares; programs are slowed down, and get no errors
+    /// Set or change limits and shares; programs that reach a limit are throttled, and get no
+    /// errors
     Set {
         #[command(flatten)]
         target: ProjectTarget,

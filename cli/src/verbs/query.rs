@@ -25,7 +25,7 @@ pub struct QueryArgs {
     /// Print the tables and their columns
     #[arg(long, env = "PANDO_SCHEMA")]
     schema: bool,
-    /// Give the parameter :NAME of the statement a value; may be repeated
+    /// Set the statement's parameter :NAME to VALUE; may be repeated
     #[arg(long, value_name = "NAME=VALUE", value_parser = argument, env = "PANDO_QUERY_SET")]
     set: Vec<(String, Value)>,
     #[command(flatten)]

@@ -13,7 +13,7 @@ use crate::cluster::project_target::{ProjectScope, ProjectTarget};
 use crate::output::{self, Text, escape, projects};
 use crate::project_flags::QuotaFlags;
 
-/// Limit the bytes and inodes of directory trees, and show their usage
+/// Limit the size and inode count of directory trees, and show their usage
 #[derive(Debug, clap::Args)]
 pub struct QuotaArgs {
     #[command(subcommand)]
@@ -34,7 +34,7 @@ enum Verb {
     Get(ProjectTarget),
     /// List the quotas at and below a directory, or in a whole cluster
     List(ProjectScope),
-    /// Count everything again and compare it with the usage; exit with 1 if they differ
+    /// Recount the usage and compare it with the recorded usage; exit with 1 if they differ
     Check(check::CheckArgs),
     /// Remove the quota of a directory
     #[command(aliases = ["delete", "remove"])]

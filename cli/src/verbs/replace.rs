@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use pando_mount_keeper::replace::{ReplaceOptions, replace};
 
-/// Take over a running mount with this program, and keep its options
+/// Take over a running mount with this binary, and keep its options
 #[derive(Debug, clap::Args)]
 pub struct ReplaceArgs {
     /// The mount point

@@ -28,7 +28,7 @@ pub struct ReportArgs {
     #[arg(long, value_name = "N", env = "PANDO_REPORT_DEPTH")]
     depth: Option<u32>,
     /// For the reports `cold`, `checkpoints` and `cleanup`: list what was not used for this many
-    /// days; for `heat`: add up this many [default: 30 for `cold`, and otherwise 7]
+    /// days; for `heat`: sum over this many days [default: 30 for `cold`, and otherwise 7]
     #[arg(long, value_name = "N", env = "PANDO_REPORT_DAYS")]
     days: Option<u32>,
     /// For the reports `checkpoints` and `cleanup`: keep the newest N of each run [default: 3]
@@ -44,7 +44,7 @@ pub struct ReportArgs {
     /// For the report `growth`: the later snapshot [default: the current state]
     #[arg(long, value_name = "SNAPSHOT", env = "PANDO_REPORT_TO")]
     to: Option<String>,
-    /// For the report `duplicates`: read and compare all bytes of the files that may be equal
+    /// For the report `duplicates`: read and compare all data of the files that may be identical
     #[arg(long, env = "PANDO_REPORT_VERIFY")]
     verify: bool,
     /// Print the report's SQL, which `pando query @FILE` runs

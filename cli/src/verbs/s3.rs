@@ -52,7 +52,7 @@ pub struct S3Args {
     /// Accept only requests that are signed for this region [default: any region]
     #[arg(long, value_name = "NAME", env = "PANDO_S3_REGION")]
     region: Option<String>,
-    /// End a multipart upload after this time without a new part, like 12h [default: 7d]
+    /// Abort a multipart upload after this time without a new part, like 12h [default: 7d]
     #[arg(long, value_name = "TIME", value_parser = expiry, env = "PANDO_S3_UPLOAD_EXPIRY")]
     upload_expiry: Option<Duration>,
     /// Memory for the file data of all tenants, like 1G [default: 256M]

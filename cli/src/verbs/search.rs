@@ -11,13 +11,13 @@ use crate::output::{self, human, rows};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Find models, datasets and runs by what they are, in your own words
+/// Find models, datasets and runs by describing them in your own words
 ///
 /// It searches what `pando insight read` has found: by meaning with --embeddings, and otherwise by
-/// words.
+/// keywords.
 #[derive(Debug, clap::Args)]
 pub struct SearchArgs {
-    /// What you want, for example "speech data in German with transcripts"
+    /// What to search for, like "speech data in German with transcripts"
     #[arg(value_name = "WORDS")]
     words: String,
     #[command(flatten)]

@@ -25,7 +25,7 @@ enum Verb {
         #[arg(long, value_name = "NAME", env = "PANDO_TENANT")]
         tenant: Option<TenantName>,
     },
-    /// End a session: its locks are freed, its unstored writes are lost, and its mount fails
+    /// End a session: its locks are released, its unsaved data is lost, and its mount fails
     Evict {
         /// Session id, as in `pando session list`
         #[arg(value_name = "SESSION", value_parser = session_id)]

@@ -86,7 +86,7 @@ enum Verb {
     /// Delete snapshots; their space is freed in the background
     #[command(alias = "remove")]
     Delete(delete::DeleteArgs),
-    /// List, copy or delete the snapshots of removed directories, to which no path leads
+    /// List, copy or delete the snapshots of removed directories, which no longer have a path
     CutOff(cut_off::CutOffArgs),
 }
 

@@ -17,7 +17,7 @@ use crate::project_flags::{QosFlags, QuotaFlags};
 /// `pando fsck` names the rest.
 const LINKS_SHOWN_MAX: usize = 10;
 
-/// Give teams trees of their own, each of which looks like the whole file system
+/// Give each team its own directory tree, which it sees as the whole file system
 #[derive(Debug, clap::Args)]
 pub struct TenantArgs {
     #[command(subcommand)]
@@ -34,8 +34,8 @@ enum Verb {
         /// it is created if missing [default: /NAME]
         #[arg(long, value_name = "PATH", env = "PANDO_TENANT_ROOT")]
         root: Option<PathBuf>,
-        /// Give the root directory to this user and group, as names or numbers; without GROUP, to
-        /// the user's own group [default: you, if the directory is new]
+        /// Owner and group of the root directory, as names or numbers; without GROUP, the user's
+        /// primary group [default: you, if the directory is new]
         #[arg(long, value_name = "USER[:GROUP]", value_parser = DirectoryOwner::parse, env = "PANDO_TENANT_OWNER")]
         owner: Option<DirectoryOwner>,
         #[command(flatten)]
@@ -79,7 +79,8 @@ struct Settings {
     quota: QuotaFlags,
     #[command(flatten)]
     qos: QosFlags,
-    /// Give the tenant shards of its own, on the servers with this --pool; `none` ends that
+    /// Give the tenant dedicated shards on the servers with this --pool; `none` removes the tenant
+    /// from its pool
     #[arg(long = "pool", value_name = "NAME", env = "PANDO_TENANT_POOL")]
     own_pool: Option<String>,
 }

@@ -26,7 +26,7 @@ pub struct TopArgs {
     /// A mount point, or any path in a mount; HOST:PORT of metadata servers implies --cluster
     #[arg(value_name = "DIR", env = "PANDO_MOUNTPOINT", required_unless_present_any = ["cluster", "meta_flag"])]
     path: Option<PathBuf>,
-    /// Show who uses the whole cluster: tenants, limited directories, the busiest clients
+    /// Show who uses the whole cluster: tenants, directories with limits, the busiest clients
     #[arg(long, env = "PANDO_TOP_CLUSTER")]
     cluster: bool,
     /// With --cluster and no DIR: the data directory [default: ~/.local/share/pando]

@@ -38,7 +38,7 @@ pub struct UpArgs {
     /// ~/.local/share/pando]
     #[arg(long, value_name = "DIR", env = "PANDO_DATA")]
     data: Option<PathBuf>,
-    /// Also serve the top directories as S3 buckets at HOST:PORT, like 127.0.0.1:9000
+    /// Also serve the top-level directories as S3 buckets at HOST:PORT, like 127.0.0.1:9000
     #[arg(long, value_name = "ADDRESS", env = "PANDO_S3")]
     s3: Option<String>,
     #[command(flatten)]

@@ -40,12 +40,12 @@ pub struct VirtioArgs {
     /// The vhost-user socket to create for the hypervisor; each device needs its own
     #[arg(long, value_name = "PATH", env = "PANDO_SOCKET")]
     socket: PathBuf,
-    /// Let the guest cache names, attributes and content; it then misses the changes of others for
-    /// up to this long
+    /// Let the guest cache directory entries, attributes and data; it then misses changes by other
+    /// clients for up to this long
     #[arg(long, value_name = "TIME", default_value = "0", env = "PANDO_GUEST_CACHE", value_parser = cache_time)]
     cache: Duration,
-    /// Time limit for a guest's wait for a file lock, which then fails with ENOLCK; a guest cannot
-    /// interrupt such a wait itself
+    /// How long a guest waits for a file lock before the call fails with ENOLCK; the guest cannot
+    /// interrupt the wait itself
     #[arg(long, value_name = "TIME", default_value = "300", env = "PANDO_LOCK_WAIT", value_parser = lock_wait)]
     lock_wait: Duration,
     /// Memory limit for file data buffers, like 2G; at least 64M [default: 2% of the memory,
@@ -69,7 +69,7 @@ pub struct VirtioArgs {
     group: GroupMemberFlags,
 }
 
-/// Hold a virtual machine's connection for `pando virtio`, which starts this itself
+/// Hold a virtual machine's connection for `pando virtio`, which starts this process
 #[derive(Debug, clap::Args)]
 pub struct VirtioDeviceArgs {
     /// The vhost-user socket

@@ -21,14 +21,15 @@ pub struct WarmArgs {
     /// Number of files to read in parallel
     #[arg(long, value_name = "N", default_value_t = 16, value_parser = clap::value_parser!(u16).range(1..=1024), env = "PANDO_WARM_THREADS")]
     threads: u16,
-    /// Let the members of the mount's cache group fetch the files; no byte comes to this program
+    /// Let the members of the mount's cache group fetch the files; no data is sent to this process
     #[arg(long, env = "PANDO_WARM_GROUP")]
     group: bool,
-    /// Keep the files in the group for this time, whatever else is read; without a value, 7d
+    /// Pin the files in the cache group for this long, so that other reads do not evict them;
+    /// without a value, 7d
     #[arg(long, value_name = "TIME", value_parser = pin_seconds, requires = "group", num_args = 0..=1,
         require_equals = true, default_missing_value = "7d", env = "PANDO_WARM_PIN")]
     pin: Option<u32>,
-    /// Only end the pins of the files
+    /// Only unpin the files
     #[arg(long, requires = "group", conflicts_with = "pin", env = "PANDO_WARM_UNPIN")]
     unpin: bool,
     #[command(flatten)]

@@ -20,7 +20,7 @@ const PIN_INTERVAL: Duration = Duration::from_secs(3);
 
 #[derive(Debug, clap::Args)]
 pub struct SourceArgs {
-    /// URL of the store with the backup; or, of a running cluster, HOST:PORT or a mount point
+    /// URL of the store with the backup, or HOST:PORT or a mount point of a running cluster
     /// [default: the server that runs on --data]
     #[arg(value_name = "URL|META", env = "PANDO_META")]
     source: Option<String>,

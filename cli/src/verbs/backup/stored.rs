@@ -39,7 +39,7 @@ pub enum StoredVerb {
     Verify(PointArgs),
     /// Copy one directory or file from a restore point into the running cluster, or elsewhere
     Extract(ExtractArgs),
-    /// Make the data directory of a node that has the whole cluster, after all nodes are lost
+    /// Restore the whole cluster into one node's data directory, after all nodes are lost
     ///
     /// The old nodes can never start again. No object is deleted before `pando backup accept`, so
     /// you can restore another point until then.
@@ -52,10 +52,10 @@ struct PointFlags {
     /// the newest]
     #[arg(long, value_name = "TIME", value_parser = time::parse_moment, env = "PANDO_BACKUP_AT")]
     at: Option<Timestamp>,
-    /// Where the file bytes are, if they have moved without the backup
+    /// Store with the file data, if the data was moved without the backup
     #[arg(long, value_name = "URL", env = "PANDO_RESTORE_OBJECT_STORE")]
     object_store: Option<String>,
-    /// Endpoint of that store, if it is S3-compatible
+    /// Endpoint of --object-store, if it is S3-compatible
     #[arg(long, value_name = "URL", requires = "object_store", env = "PANDO_RESTORE_OBJECT_STORE_ENDPOINT")]
     object_store_endpoint: Option<String>,
 }
@@ -66,7 +66,8 @@ pub struct PointArgs {
     source: SourceArgs,
     #[command(flatten)]
     point: PointFlags,
-    /// Local directory with room for a temporary copy of all metadata [default: $TMPDIR or /tmp]
+    /// Local directory with free space for a temporary copy of all metadata [default: $TMPDIR or
+    /// /tmp]
     #[arg(long, value_name = "DIR", env = "PANDO_BACKUP_SCRATCH")]
     scratch: Option<PathBuf>,
 }
@@ -76,7 +77,7 @@ pub struct ExtractArgs {
     /// What to copy, from the root of the file system, like /team/run-7
     #[arg(value_name = "PATH")]
     path: PathBuf,
-    /// The new path of the copy; its mount names the cluster, unless you name one
+    /// Path of the copy; if no cluster is given, the mount of this path selects it
     #[arg(value_name = "TARGET")]
     target: PathBuf,
     #[command(flatten)]

@@ -17,11 +17,11 @@ pub struct RecoverArgs {
     /// Data directory of the stopped node that is to continue
     #[arg(long, value_name = "DIR", env = "PANDO_DATA")]
     data: PathBuf,
-    /// Data directory of another survivor, or a copy of it, for shards that this node lacks or has
-    /// in an older state; can be repeated
+    /// Data directory of another surviving node, or a copy of it, for shards that this node lacks
+    /// or has in an older state; can be repeated
     #[arg(long, value_name = "DIR", env = "PANDO_RECOVER_FROM")]
     from: Vec<PathBuf>,
-    /// Check everything and say what may be lost, but change nothing
+    /// Check everything and show what may be lost, but change nothing
     #[arg(long, env = "PANDO_RECOVER_DRY_RUN")]
     dry_run: bool,
 }

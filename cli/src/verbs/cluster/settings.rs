@@ -13,32 +13,34 @@ use crate::output::{self, Text, human, size, time};
 pub(super) struct PlacementFlags {
     #[command(flatten)]
     cluster: ClusterArgs,
-    /// Rebuild the replicas of a node that has been silent for this long, or `off` [at first: 10m]
+    /// Rebuild the replicas of a node that has not responded for this long, or `off`
+    /// [initially: 10m]
     #[arg(long, value_name = "TIME", value_parser = SecondsOrOff::parse, env = "PANDO_CLUSTER_HEAL_AFTER")]
     heal_after: Option<SecondsOrOff>,
-    /// Merge what has been small and quiet for this long, or `off` [at first: 1h]
+    /// Merge shards and spread directories that have had little metadata and load for this long, or
+    /// `off` [initially: 1h]
     #[arg(long, value_name = "TIME", value_parser = SecondsOrOff::parse, env = "PANDO_CLUSTER_MERGE_AFTER")]
     merge_after: Option<SecondsOrOff>,
-    /// Keep at least this many shards [at first: 1]
+    /// Keep at least this many shards [initially: 1]
     #[arg(long, value_name = "COUNT", env = "PANDO_CLUSTER_SHARDS_MIN")]
     shards_min: Option<u32>,
-    /// Split a shard that has more metadata [at first: 4G]
+    /// Split a shard that has more metadata than this [initially: 4G]
     #[arg(long, value_name = "SIZE", value_parser = size::parse, env = "PANDO_CLUSTER_SHARD_SIZE")]
     shard_size: Option<u64>,
-    /// Operations a second that one node can answer [at first: 50000]
+    /// Metadata operations per second (IOPS) that one node can serve [initially: 50000]
     #[arg(long, value_name = "COUNT", env = "PANDO_CLUSTER_NODE_OPS")]
     node_ops: Option<u32>,
-    /// Metadata that one node can hold [at first: 256G]
+    /// Amount of metadata that one node can hold [initially: 256G]
     #[arg(long, value_name = "SIZE", value_parser = size::parse, env = "PANDO_CLUSTER_NODE_SIZE")]
     node_size: Option<u64>,
-    /// Bytes a second that one node sends to new replicas [at first: 100M]
+    /// Bytes per second that one node sends to new replicas [initially: 100M]
     #[arg(long, value_name = "RATE", value_parser = size::parse_rate, env = "PANDO_CLUSTER_MOVE_RATE")]
     move_rate: Option<u64>,
 }
 
 #[derive(Debug, clap::Args)]
 pub(super) struct MaintenanceArgs {
-    /// How long it lasts, like `2h`; `off` ends it
+    /// Duration of the maintenance, like `2h`; `off` ends it
     #[arg(value_name = "TIME")]
     time: String,
     #[command(flatten)]

@@ -20,7 +20,7 @@ pub struct ImportStatusArgs {
     /// A directory in a mount
     #[arg(value_name = "DIR")]
     directory: PathBuf,
-    /// Also name each file outside the snapshots, with its object
+    /// Also list each file outside the snapshots, with its object
     #[arg(long, env = "PANDO_IMPORT_FILES")]
     files: bool,
     #[command(flatten)]
