@@ -19,7 +19,7 @@ WRITE_COMMAND = "./dev test manual --write"
 INTRODUCTION = f"""\
 # Commands
 
-Look up a verb of the program `pando` here, with its arguments and flags. `pando help VERB` prints
+Look up a subcommand of `pando` here, with its arguments and flags. `pando help COMMAND` prints
 the same text, and `{WRITE_COMMAND}` generates this page from it.
 
 - In a usage line, `<NAME>` is required and `[NAME]` is optional.
@@ -58,7 +58,7 @@ TOPICS = [
 
 # Each group has the parameters that its two verbs share, except those of an earlier group. Any
 # verb that has all of them links to the group instead of repeating them.
-EVERY_VERB = "Flags of every verb"
+EVERY_VERB = "Flags of every command"
 SHARED_GROUPS = {
     EVERY_VERB: ("", "status"),
     "The META flag": ("status", "du"),
