@@ -2,7 +2,8 @@
 //!
 //! The copy is written like any program's, so quotas and tenants apply to it. Not here: one inode
 //! (`extract/inode.rs`).
-//! Invariants: the target appears atomically and durably. It has no file whose bytes are lost.
+//! Invariants: the target appears atomically and durably. It has no file whose bytes the store
+//! lacks.
 
 mod inode;
 
@@ -40,6 +41,8 @@ pub struct ExtractedTree {
     pub counts: CloneCounts,
     /// The files that are left out, because the store lacks their bytes.
     pub lost: Vec<PathBuf>,
+    /// The files that are copied, but were damaged in the restore point.
+    pub damaged: Vec<PathBuf>,
 }
 
 /// The new path of a copy, with the hidden directory in which the copy grows.
@@ -72,6 +75,8 @@ struct Extraction {
     runtime: Handle,
     progress: CloneProgress,
     lost: Mutex<Vec<PathBuf>>,
+    /// `None` if the tree has no damaged file.
+    damaged: Option<Mutex<Vec<PathBuf>>>,
     stopped: watch::Sender<bool>,
     /// The first one stops all threads.
     failure: Mutex<Option<WorkflowError>>,
@@ -99,11 +104,13 @@ pub async fn extract(
 ) -> Result<ExtractedTree> {
     let copy = target.temporary.fixed_path().join(TEMPORARY_NAME);
     let top = SourceInode { attr: find(client, source).await?, is_plain: false, path: source.into(), copy };
+    let has_damage = client.count_lost_files(top.attr.inode).await.context("check", source)? > 0;
     let extraction = Arc::new(Extraction {
         client: client.clone(),
         runtime: Handle::current(),
         progress: CloneProgress::default(),
         lost: Mutex::default(),
+        damaged: has_damage.then(Mutex::default),
         stopped: watch::Sender::new(false),
         failure: Mutex::default(),
     });
@@ -118,12 +125,15 @@ pub async fn extract(
     copied.expect("copying does not panic")?;
     let mut lost = std::mem::take(&mut *extraction.lost.lock());
     lost.sort();
+    let mut damaged = extraction.damaged.as_ref().map(|damaged| damaged.lock().clone()).unwrap_or_default();
+    damaged.retain(|file| lost.binary_search(file).is_err());
+    damaged.sort();
     if lost != [source] {
         let parent = parent_of_new(&target.path)?;
         target.temporary.publish(TEMPORARY_NAME, &target.path)?;
         File::open(parent).and_then(|parent| parent.sync_all()).context("create", &target.path)?;
     }
-    Ok(ExtractedTree { path: target.path.clone(), counts: CloneCounts::of(&extraction.progress), lost })
+    Ok(ExtractedTree { path: target.path.clone(), counts: CloneCounts::of(&extraction.progress), lost, damaged })
 }
 
 /// Follows no symbolic link.
@@ -172,7 +182,17 @@ impl Extraction {
         loop {
             let Ok(file) = files.lock().recv() else { return };
             self.record(self.require_running().and_then(|()| self.copy_inode(&file)));
+            self.record(self.require_running().and_then(|()| self.note_if_damaged(&file)));
         }
+    }
+
+    fn note_if_damaged(&self, file: &SourceInode) -> Result<()> {
+        if let Some(damaged) = &self.damaged
+            && self.runtime.block_on(self.client.count_lost_files(file.attr.inode)).context("check", &file.path)? > 0
+        {
+            damaged.lock().push(file.path.clone());
+        }
+        Ok(())
     }
 
     /// Creates the directories, and sends the first name of everything else to `files`.

@@ -235,6 +235,26 @@ def test_directory_with_a_limit_on_operations_can_be_extracted():
         assert (mount / "copy/file").read_text() == "saved"
 
 
+def test_extract_names_a_file_that_was_damaged_in_the_point():
+    with disaster.cluster() as cluster, cluster.mount_service() as service:
+        mount = service.point
+        (mount / "work").mkdir()
+        for name in ["whole", "damaged"]:
+            (mount / "work" / name).write_text("saved")
+        file = os.open(mount / "work/damaged", os.O_WRONLY)
+        os.write(file, b"lost")
+        service.crash()
+        with pytest.raises(OSError, match="Input/output"):
+            os.close(file)
+        cluster.make_point()
+        token = ["--token-file", cluster.token]
+        done = cluster.program.attempt("backup", "extract", "/work", mount / "copy", *token)
+        assert done.returncode == 1
+        assert done.stdout.startswith("/work/damaged had lost data")
+        assert "whole" not in done.stdout
+        assert (mount / "copy/damaged").read_text() == "saved"
+
+
 def test_verify_writes_nothing_and_names_what_is_wrong(cluster):
     verify = cluster.backup("verify")
     refusal = cluster.program.refusal

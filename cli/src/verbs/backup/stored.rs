@@ -181,14 +181,26 @@ async fn extract(args: &ExtractArgs, as_json: bool) -> anyhow::Result<bool> {
         client.close().await?;
         Ok(copied)
     });
-    let ExtractedTree { path, counts, lost } = copied.await?;
+    let ExtractedTree { path, counts, lost, damaged } = copied.await?;
     let mut text: Text =
         lost.iter().map(|file| format!("the store lacks bytes of {}, so it is left out", escape::name(file))).collect();
+    for file in &damaged {
+        text.push(&format!("{} had lost data before this point, so its copy is incomplete", escape::name(file)));
+    }
     text.push(&format!("copied to {} from {}: {}", escape::name(&path), point.date(), clone::describe(counts)));
-    let lost_files = Vec::from_iter(lost.iter().map(|file| output::with_name(json!({}), "path", file)));
-    let json = json!({ "time": point.date(), "files": counts.files, "directories": counts.directories, "lost_files": lost_files });
+    let json = json!({
+        "time": point.date(),
+        "files": counts.files,
+        "directories": counts.directories,
+        "lost_files": with_paths(&lost),
+        "damaged_files": with_paths(&damaged),
+    });
     output::print(as_json, &output::with_name(json, "path", &path), text)?;
-    Ok(lost.is_empty())
+    Ok(lost.is_empty() && damaged.is_empty())
+}
+
+fn with_paths(files: &[PathBuf]) -> Vec<serde_json::Value> {
+    files.iter().map(|file| output::with_name(json!({}), "path", file)).collect()
 }
 
 impl PointArgs {
