@@ -3,7 +3,7 @@
 //! Invariants: only a directory with the marker is deleted as a whole. Of another one, only the
 //! files of a save that this module has published are deleted.
 
-use std::io;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
@@ -70,7 +70,7 @@ pub fn prune(files: &dyn CheckpointFiles, directory: &Path, keep: usize) -> io::
 pub(super) fn prune_with_report(files: &dyn CheckpointFiles, directory: &Path, keep: usize) -> io::Result<PruneReport> {
     let (published, staged) = list(files, directory)?;
     let (run, mut old) = all_but_latest(files, directory, published, keep)?;
-    let replaced = withdrawn(files, directory, REPLACED_SUFFIX)?;
+    let replaced = deletable_replaced(files, directory)?;
     let mut spared = SparedCheckpoints::default();
     let mut claim = None;
     if keep > 0 && !(old.is_empty() && replaced.is_empty()) {
@@ -87,7 +87,7 @@ pub(super) fn prune_with_report(files: &dyn CheckpointFiles, directory: &Path, k
     let mut result = Ok(());
     for staged in &staged {
         if is_overtaken(staged, latest_old_start) || has_lost_its_name(files, staged)? {
-            result = result.and(attempts::remove(files, &staged.attempt.directory));
+            result = result.and(is_removed(attempts::remove(files, &staged.attempt.directory)).map(drop));
         }
     }
     let mut deleted = Vec::new();
@@ -135,7 +135,7 @@ pub(super) fn remove_damaged_predecessors(files: &dyn CheckpointFiles, path: &Pa
     if !files.has_lost_files(directory)? {
         return Ok(());
     }
-    for (hidden, _) in withdrawn(files, directory, REPLACED_SUFFIX)? {
+    for (hidden, _) in deletable_replaced(files, directory)? {
         if files.has_lost_files(&hidden)? && is_damaged(files, &hidden) {
             remove_marked(files, &hidden)?;
         }
@@ -146,6 +146,19 @@ pub(super) fn remove_damaged_predecessors(files: &dyn CheckpointFiles, path: &Pa
 /// The inode keeps the hidden versions of one step apart.
 pub(super) fn replaced_path(path: &Path, inode: u64) -> io::Result<PathBuf> {
     hidden_sibling(path, &format!("{inode}.{REPLACED_SUFFIX}"))
+}
+
+/// A hidden checkpoint keeps its protection.
+fn deletable_replaced(files: &dyn CheckpointFiles, directory: &Path) -> io::Result<Vec<(PathBuf, SystemTime)>> {
+    let mut deletable = Vec::new();
+    for (path, time) in withdrawn(files, directory, REPLACED_SUFFIX)? {
+        if let Some(checkpoint) = ListedCheckpoint::at(files, path.clone())?
+            && !checkpoint.is_protected(files)?
+        {
+            deletable.push((path, time));
+        }
+    }
+    Ok(deletable)
 }
 
 /// The hidden checkpoints with this suffix, each with the time of its publication.
@@ -199,7 +212,7 @@ fn has_lost_its_name(files: &dyn CheckpointFiles, staged: &Staged) -> io::Result
 pub(super) fn prunable(files: &dyn CheckpointFiles, directory: &Path, keep: usize) -> io::Result<PruneReport> {
     let (published, staged) = list(files, directory)?;
     let (run, mut old) = all_but_latest(files, directory, published, keep)?;
-    let replaced = withdrawn(files, directory, REPLACED_SUFFIX)?;
+    let replaced = deletable_replaced(files, directory)?;
     let mut spared = SparedCheckpoints::default();
     if keep > 0 && !(old.is_empty() && replaced.is_empty()) {
         spared = spare_needed(files, &run, &mut old)?;
@@ -249,16 +262,29 @@ fn all_but_latest(
     Ok((run.into_iter().map(|(checkpoint, _)| checkpoint).collect(), old))
 }
 
-/// Removes the marker last, because a later call only deletes directories that have it.
+/// Removes the marker last, because a later call only deletes directories that have it. It stays
+/// while a subdirectory has a snapshot.
 fn remove_marked(files: &dyn CheckpointFiles, path: &Path) -> io::Result<()> {
     if files.detach_if_large(path) {
         return Ok(());
     }
+    let mut is_empty = true;
     for entry in files.list(path)?.iter().filter(|entry| entry.name != MARKER_FILE) {
-        files.remove_listed(path, entry)?;
+        is_empty &= is_removed(files.remove_listed(path, entry))?;
+    }
+    if !is_empty {
+        return Ok(());
     }
     files.remove_file(&path.join(MARKER_FILE))?;
     files.remove_directory(path)
+}
+
+/// Turns the error of a directory that has a snapshot into `Ok(false)`. That must not end a job.
+fn is_removed(result: io::Result<()>) -> io::Result<bool> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => Ok(false),
+        result => result.map(|()| true),
+    }
 }
 
 /// Removes the index first, so that a checkpoint is never listed without its data. Returns false if

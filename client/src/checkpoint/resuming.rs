@@ -75,7 +75,6 @@ fn hidden_name(files: &dyn CheckpointFiles, path: &Path) -> io::Result<Option<Pa
     if let Some(status) = if_present(files.link_status(path))?.filter(|status| status.is_directory)
         && let Some(checkpoint) = ListedCheckpoint::at(files, path.to_owned())?
         && checkpoint.is_marked()
-        && !checkpoint.is_protected(files)?
     {
         return listing::replaced_path(path, status.inode).map(Some);
     }
