@@ -110,12 +110,14 @@ async fn clone_inode(
         let into = temporary.inode(from).await?;
         let copied =
             from.meta.clone_trees_and_find(vec![(source, name)], into, Others::Apart, &progress, &wanted).await;
-        for directory in copied.context("clone", &from.path)? {
+        let copied = copied.context("clone", &from.path)?;
+        for directory in copied.directories {
             from.meta.restore_settings(directory).await.context("restore the quota of", target)?;
         }
-        Ok::<_, WorkflowError>(())
+        Ok::<_, WorkflowError>(copied.damaged)
     };
-    watch.run(&progress, work).await.ok_or(WorkflowError::CloneCancelled)??;
+    let damaged = watch.run(&progress, work).await.ok_or(WorkflowError::CloneCancelled)??;
     temporary.publish(TEMPORARY_NAME, target)?;
+    from.meta.mark_damaged_copies(&damaged).await.context("record the damaged files of", target)?;
     Ok(ClonedTree { path: target.into(), counts: CloneCounts::of(&progress) })
 }

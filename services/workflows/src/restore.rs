@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use futures::stream::{self, StreamExt, TryStreamExt};
-use pando_client::meta::clone::CopiedDirectory;
+use pando_client::meta::clone::{CopiedDirectory, NotableCopies};
 use pando_client::{Change, CloneProgress, Detail, Difference, Others, Tls};
 use pando_types::project::ProjectReport;
 use pando_types::{Errno, FileKind, FileName, FsError, InodeId, ProjectId};
@@ -27,7 +27,7 @@ use crate::clone_watch::{CloneCounts, CloneWatch};
 use crate::error::{PathContext, Result, WorkflowError};
 use crate::limits::RESTORE_PARALLEL_MAX;
 use crate::mount_path::{MountPath, SNAPSHOTS, must_be_writable};
-use crate::snapshot;
+use crate::{damaged, snapshot};
 
 /// A finished restore.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -126,8 +126,8 @@ struct CopyGroup {
 /// The copies of a group.
 struct GroupCopies {
     temporary: CloneDirectory,
-    /// The copies of directories that have, or had, a quota or a QoS policy.
-    with_settings: Vec<CopiedDirectory>,
+    /// Its directories are those that have, or had, a quota or a QoS policy.
+    notable: NotableCopies,
 }
 
 /// A restore that has passed its checks.
@@ -155,7 +155,27 @@ impl Restore<'_> {
         let new = self.top.inode_in_snapshot(self.before.as_ref()).await?;
         let mut differences = Vec::new();
         let result = self.top.meta.diff(old, new, Detail::Tops, &mut |difference| differences.push(difference)).await;
-        result.map(|()| differences).context("compare the versions of", &self.top.path)
+        result.context("compare the versions of", &self.top.path)?;
+        differences.extend(self.unchanged_damaged_files(&differences)?);
+        Ok(differences)
+    }
+
+    /// A file whose overwrite was dropped equals its snapshot. A new copy ends its damage.
+    fn unchanged_damaged_files(&self, differences: &[Difference]) -> Result<Vec<Difference>> {
+        let changed: HashSet<&[u8]> = differences.iter().map(|difference| difference.path.as_slice()).collect();
+        let snapshot = self.top.path.join(self.snapshot_path());
+        let mut files = Vec::new();
+        for (file, _) in damaged::find(&self.top.path)?.found {
+            let relative = file.strip_prefix(&self.top.path).expect("the search stays below its top");
+            let path = relative.as_os_str().as_bytes();
+            // A path that leads through a symbolic link is in a tree that the restore replaces.
+            let old = snapshot.join(relative);
+            let is_in_snapshot = old.canonicalize().is_ok_and(|real| real == old) && old.is_file();
+            if is_in_snapshot && !changed.contains(path) {
+                files.push(Difference { path: path.to_vec(), kind: FileKind::File, change: Change::Changed });
+            }
+        }
+        Ok(files)
     }
 
     /// Reverts the differences. Returns the number of removed files and trees.
@@ -172,13 +192,15 @@ impl Restore<'_> {
                 self.remove(&plan.changed).await?;
             }
             let copies = if removal == Removal::Nothing { copies } else { self.copy(&groups).await? };
-            for (group, GroupCopies { temporary, with_settings }) in groups.iter().zip(copies) {
+            for (group, GroupCopies { temporary, notable }) in groups.iter().zip(copies) {
                 // This follows the removals, which include an original that was renamed.
-                for directory in with_settings {
+                for directory in notable.directories {
                     let restored = self.top.meta.restore_settings(directory).await;
                     restored.context("restore the quotas below", &self.top.path)?;
                 }
                 self.publish(group, temporary).await?;
+                let marked = self.top.meta.mark_damaged_copies(&notable.damaged).await;
+                marked.context("record the damaged files of", &self.top.path)?;
             }
             self.restore_settings_of_remade(&plan.touched_directories).await?;
             self.restore_attributes(&plan.touched_directories).await
@@ -296,7 +318,7 @@ impl Restore<'_> {
             let sources = resolved.iter().enumerate().map(|(index, (_, inode))| (*inode, copy_name(index))).collect();
             let result =
                 self.top.meta.clone_trees_and_find(sources, into, Others::Joined, &self.progress, &wanted).await;
-            copies.push(GroupCopies { temporary, with_settings: result.context("restore", &self.top.path)? });
+            copies.push(GroupCopies { temporary, notable: result.context("restore", &self.top.path)? });
         }
         Ok(copies)
     }

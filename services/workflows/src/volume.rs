@@ -16,6 +16,7 @@ mod directory;
 mod id;
 mod snapshots;
 
+use std::collections::BTreeSet;
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
@@ -358,7 +359,9 @@ async fn clone_into(outer: Directory<'_>, source: InodeId) -> Result<()> {
     outer.meta.remove_tree(outer.inode, &name_of(INCOMPLETE)).await?;
     let scratch = outer.make(INCOMPLETE, VOLUMES_ACCESS).await?;
     let sources = vec![(source, name_of(DATA))];
-    outer.meta.clone_trees(sources, scratch.inode, Others::Apart, &CloneProgress::default()).await?;
+    let progress = CloneProgress::default();
+    let copied =
+        outer.meta.clone_trees_and_find(sources, scratch.inode, Others::Apart, &progress, &BTreeSet::new()).await?;
     let rename = Rename {
         parent: scratch.inode,
         name: name_of(DATA),
@@ -368,7 +371,7 @@ async fn clone_into(outer: Directory<'_>, source: InodeId) -> Result<()> {
         unheld: None,
     };
     outer.meta.rename(rename).await?;
-    Ok(())
+    Ok(outer.meta.mark_damaged_copies(&copied.damaged).await?)
 }
 
 async fn quota_of(directory: Directory<'_>) -> Result<Quota> {

@@ -92,6 +92,12 @@ fn give_up_needs_a_dead_mount_and_flush_reports_the_lost_bytes() {
     assert_eq!(left_by_prune(setup.mount(0)), ["1", "2"]);
     save_checkpoint(setup.mount(0), "3");
     assert_eq!(left_by_prune(setup.mount(0)), ["3"]);
+
+    let mut make_point = Command::new(binary());
+    make_point.args(["backup", "create", &address]);
+    assert!(run(make_point, DEADLINE).status.success());
+    fs::remove_file(setup.mount(0).join("lost")).unwrap();
+    wait_for("gc to give up the point", DEADLINE, || text(&pando("gc", &address)).contains("gave up").then_some(()));
 }
 
 #[test]
@@ -116,6 +122,26 @@ fn prune_keeps_the_last_whole_checkpoint_after_a_mount_finds_its_staged_bytes_go
     let is_staged = || text(&pando("status", setup.address())).contains("bytes of files are only on");
     wait_for("the end of the uploads", DEADLINE, || (!is_staged()).then_some(()));
     assert_eq!(left_by_prune(setup.mount(0)), ["1", "2"]);
+}
+
+#[test]
+fn copy_that_shares_lost_staged_data_is_damaged_too() {
+    needs::pando();
+    let folder = scratch();
+    let setup = SingleServer::start_with(1, &["--staging", folder.path().to_str().unwrap(), "--staged", "/"]);
+    let last = setup.mount(0).join("last");
+    fs::rename(setup.objects(), setup.objects().with_extension("away")).unwrap();
+    fs::write(&last, seeded(1, 2 << 20)).unwrap();
+    fs::copy(&last, setup.mount(0).join("best")).unwrap();
+    assert!(setup.metric(0, "staging_bytes") < 3 << 20, "the copy shares the segment");
+    let mut delete = Command::new("find");
+    delete.arg(folder.path()).args(["-type", "f", "-size", "+1000k", "-delete"]);
+    assert!(run(delete, DEADLINE).status.success());
+    wait_for("the damage of both files", DEADLINE, || {
+        let damaged = text(&pando("damaged", setup.address()));
+        (damaged.contains("/last") && damaged.contains("/best")).then_some(())
+    });
+    assert!(fs::copy(&last, setup.mount(0).join("later")).is_err());
 }
 
 fn checkpoint_verb(verb: &str, path: &Path, flags: &[&str]) -> String {
@@ -215,5 +241,4 @@ fn files_that_lost_staged_data_has_replaced_stay_in_the_backup() {
         fs::rename(&copy, reader.join(name)).unwrap();
         assert!(fs::read(reader.join(name)).unwrap() == seeded(1, 2 << 20), "{name}");
     }
-    wait_for("the end of the held data", DEADLINE, || admin(&["gc"]).contains("gave up").then_some(()));
 }

@@ -53,6 +53,19 @@ fn damaged_file_and_the_directories_of_all_its_names_get_no_new_name() {
 }
 
 #[test]
+fn damaged_file_shares_no_range_with_another() {
+    let mut world = World::new();
+    let from = world.file(ROOT, "model");
+    let to = world.file(ROOT, "copy");
+    world.write(from, &[(0, 100)]);
+    let range = pando_types::command::CloneRange { from, from_offset: 0, to, to_offset: 0, length: 100 };
+    let clone = Command::CloneRange(range);
+    assert!(matches!(world.run(clone.clone()), Reply::Inode(_)));
+    lose(&mut world, from, 0, 10);
+    assert_eq!(world.run(clone), Reply::Refused(Errno::EOPNOTSUPP));
+}
+
+#[test]
 fn only_writes_at_an_offset_holes_and_truncations_repair_damage() {
     let mut world = World::new();
     let file = world.file(ROOT, "file");

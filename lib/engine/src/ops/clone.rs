@@ -40,6 +40,8 @@ pub(super) fn clone_range<V: View>(
     let to_end = to_offset.checked_add(length).filter(|end| *end <= FILE_BYTES_MAX).ok_or(Errno::EFBIG)?;
     let shared = match snapshot {
         Some(generation) => stored(&snapshot_view(txn, generation)?, from, (from_offset, from_end))?,
+        // The client then reads the data, which fails if the store lacks it.
+        None if txn.head(from)?.is_some_and(|source| source.is_damaged()) => return Err(Errno::EOPNOTSUPP.into()),
         None => stored(txn, from, (from_offset, from_end))?,
     };
     let bytes = shared.iter().filter_map(|extent| extent.clip(from_offset, from_end)).map(|part| part.length).sum();
@@ -127,6 +129,8 @@ impl SourceFile {
         if inode.head.is_dir() {
             return Err(Errno::EISDIR.into());
         }
+        // A damaged copy could not be renamed into place, so the client marks it afterwards.
+        damage::refuse_damaged(&inode.head)?;
         let extents = extents::within(view, id, (0, u64::MAX), EXTENTS_PER_COMMIT_MAX + 1)?;
         let (mut found, prefix) = (Vec::new(), xattrs::prefix(id));
         if inode.head.xattrs > 0 {

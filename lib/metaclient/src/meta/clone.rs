@@ -4,7 +4,7 @@
 //! only files of one slot can share segments.
 //!
 //! Invariants: existing files are not changed, except for the links of [`Others::Joined`]. Memory
-//! grows only with the number of pending directories and of hard-linked files.
+//! grows only with the number of pending directories, and of hard-linked and damaged files.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,12 +12,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use futures::future::BoxFuture;
 use futures::stream::{self, FuturesUnordered, StreamExt, TryStreamExt};
 use pando_types::command::{
-    AttrChange, CloneFiles, CloneRange, Commit, CommitContent, Create, FileCommit, NewNode, Rename, RenameMode,
-    SetTime, XattrMode,
+    AttrChange, CloneFiles, CloneRange, Commit, CommitContent, Create, DamageChange, FileCommit, NewNode, Rename,
+    RenameMode, SetTime, XattrMode,
 };
 use pando_types::limits::DIR_ENTRIES_PER_PAGE_MAX;
 use pando_types::request::DirectoryEntry;
-use pando_types::{Attr, Command, Errno, FileKind, FileName, FsError, Generation, InodeId, SlotId};
+use pando_types::{
+    Attr, Command, Errno, ErrorKind, FileKind, FileName, FileRange, FsError, Generation, InodeId, SlotId,
+};
 use parking_lot::Mutex;
 
 use super::Meta;
@@ -54,6 +56,16 @@ pub struct CopiedDirectory {
     pub copy: InodeId,
 }
 
+/// The copies that need more work when they have their final names.
+#[doc(hidden)]
+#[derive(Debug, Default)]
+pub struct NotableCopies {
+    /// The copies of the wanted directories, outer ones first.
+    pub directories: Vec<CopiedDirectory>,
+    /// See [`Meta::mark_damaged_copies`].
+    pub damaged: Vec<InodeId>,
+}
+
 /// Pairs of a new name and the original inode.
 type Copies = Vec<(FileName, InodeId)>;
 
@@ -72,9 +84,9 @@ struct TreeClone<'m> {
     /// Hard-linked originals, with the parent and name of each link to create.
     linked: Mutex<BTreeMap<InodeId, Vec<(InodeId, FileName)>>>,
     progress: &'m CloneProgress,
-    /// The originals whose copies the caller wants to know, and those copies.
+    /// The directories whose copies the caller wants to know.
     wanted: &'m BTreeSet<InodeId>,
-    copied: Mutex<Vec<CopiedDirectory>>,
+    notable: Mutex<NotableCopies>,
 }
 
 impl Meta {
@@ -93,8 +105,8 @@ impl Meta {
         self.clone_trees_and_find(sources, scratch, others, progress, &BTreeSet::new()).await.map(drop)
     }
 
-    /// Like [`Meta::clone_trees`]. Returns the copies of the `wanted` directories, outer ones
-    /// first.
+    /// Like [`Meta::clone_trees`]. Returns the copies of the `wanted` directories, and of damaged
+    /// files.
     #[doc(hidden)]
     pub async fn clone_trees_and_find(
         &self,
@@ -103,8 +115,8 @@ impl Meta {
         others: Others,
         progress: &CloneProgress,
         wanted: &BTreeSet<InodeId>,
-    ) -> Result<Vec<CopiedDirectory>, FsError> {
-        let Some((source, _)) = sources.first() else { return Ok(Vec::new()) };
+    ) -> Result<NotableCopies, FsError> {
+        let Some((source, _)) = sources.first() else { return Ok(NotableCopies::default()) };
         let (generation, _) = self.decode_snapshot_inode(*source).ok_or_else(|| FsError::user(Errno::EINVAL))?;
         let cloning = TreeClone {
             meta: self,
@@ -116,12 +128,26 @@ impl Meta {
             linked: Mutex::default(),
             progress,
             wanted,
-            copied: Mutex::default(),
+            notable: Mutex::default(),
         };
         cloning.clone_all(sources).await?;
-        let copied = std::mem::take(&mut *cloning.copied.lock());
+        let notable = std::mem::take(&mut *cloning.notable.lock());
         cloning.remove_temporary_directories().await?;
-        Ok(copied)
+        Ok(notable)
+    }
+
+    /// Records the copies of damaged files as wholly damaged, because a snapshot does not know the
+    /// lost ranges. Call it after the last rename, which the shards would refuse afterwards.
+    #[doc(hidden)]
+    pub async fn mark_damaged_copies(&self, copies: &[InodeId]) -> Result<(), FsError> {
+        for copy in copies {
+            let length = self.getattr(*copy).await?.size.max(1);
+            self.record_damage(*copy, DamageChange::Dropped(vec![FileRange { offset: 0, length }])).await?;
+        }
+        if !copies.is_empty() {
+            tracing::warn!(files = copies.len(), "copies are damaged like their originals; `pando damaged` lists them");
+        }
+        Ok(())
     }
 
     /// The live file of a file in a snapshot, if it still has a name and is unchanged.
@@ -203,7 +229,7 @@ impl TreeClone<'_> {
         let created = self.create_near(parent, name, original.slot()).await?;
         self.progress.directories.fetch_add(1, Ordering::Relaxed);
         if self.wanted.contains(&original) {
-            self.copied.lock().push(CopiedDirectory { original, copy: created });
+            self.notable.lock().directories.push(CopiedDirectory { original, copy: created });
         }
         Ok(created)
     }
@@ -273,8 +299,8 @@ impl TreeClone<'_> {
         for (original, mut links) in linked {
             if let Some(live) = self.original_to_join(original).await? {
                 match self.link_all(live, &links).await {
-                    // The original belongs to another project, so the first link has failed.
-                    Err(error) if error.errno == Errno::EXDEV => {}
+                    // The original is of another project or damaged, so the first link has failed.
+                    Err(error) if error.errno == Errno::EXDEV || is_damage(&error) => {}
                     linked => {
                         linked?;
                         continue;
@@ -367,21 +393,25 @@ impl TreeClone<'_> {
             let clone = CloneFiles { parent, generation: self.generation, files: files.clone() };
             match self.meta.calls.change::<CloneOutcome>(parent.slot(), Command::CloneFiles(clone)).await {
                 Ok(outcome) => Ok(if outcome == CloneOutcome::Cloned { Copies::new() } else { files }),
-                Err(error) if error.errno != Errno::E2BIG => Err(error),
+                Err(error) if error.errno != Errno::E2BIG && !is_damage(&error) => Err(error),
                 Err(_) if files.len() > 1 => {
                     let rest = files.split_off(files.len() / 2);
                     Ok([self.clone_batch(parent, files).await?, self.clone_batch(parent, rest).await?].concat())
                 }
-                Err(_) => {
+                Err(error) => {
                     let (name, original) = files.remove(0);
-                    self.clone_by_ranges(parent, &name, original).await.map(|()| Copies::new())
+                    let copy = self.clone_by_ranges(parent, &name, original).await?;
+                    if is_damage(&error) {
+                        self.notable.lock().damaged.push(copy);
+                    }
+                    Ok(Copies::new())
                 }
             }
         })
     }
 
-    /// Clones a file that is too large for one command, range by range.
-    async fn clone_by_ranges(&self, parent: InodeId, name: &FileName, original: InodeId) -> Result<(), FsError> {
+    /// Clones a file that is damaged or too large for one command, range by range.
+    async fn clone_by_ranges(&self, parent: InodeId, name: &FileName, original: InodeId) -> Result<InodeId, FsError> {
         let source = self.meta.in_same_snapshot(self.source, original)?;
         let create = Create { parent, name: name.clone(), node: NewNode::File, mode: 0o600, umask: 0, uid: 0, gid: 0 };
         let copy = self.meta.create(create).await?.inode;
@@ -425,8 +455,14 @@ impl TreeClone<'_> {
             page = self.meta.content(source, offset).await?;
         }
         self.meta.setattr(copy, AttrChange::default(), Some(attr.size)).await?;
-        self.meta.copy_attributes(source, copy).await
+        self.meta.copy_attributes(source, copy).await?;
+        Ok(copy)
     }
+}
+
+/// Whether a shard has refused a command because of a damaged file.
+fn is_damage(error: &FsError) -> bool {
+    error.kind == ErrorKind::User && error.errno == Errno::EIO
 }
 
 fn temporary_directory_name(slot: SlotId) -> Result<FileName, FsError> {
