@@ -9,6 +9,7 @@ mod catalog;
 mod point;
 pub(crate) mod requests;
 mod retention;
+mod staged_data;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,12 +19,11 @@ use pando_tasks::Worker;
 use pando_types::backup::{PointFigures, RestorePoint};
 use pando_types::backup_settings::{BackupChange, BackupKeep, BackupSettings};
 use pando_types::request::ChainOrder;
-use pando_types::{Errno, FeatureLevel, FsError, Generation, Incarnation, InodeId, SessionId, ShardId, Timestamp};
+use pando_types::{Errno, FsError, Generation, Incarnation, InodeId, ShardId, Timestamp};
 use tokio::time::{Instant, timeout};
 use tracing::warn;
 
 use crate::backup_store::{BackupScope, BackupStore};
-use crate::damage::audit::lacks_segments;
 use crate::node::LocalNode;
 use crate::node::backup_memory::{BackupState, PointRequest};
 use crate::placement::map::refused;
@@ -31,6 +31,7 @@ use crate::replica::Replica;
 use catalog::{Catalog, Chains};
 use point::{ShardReport, lasting};
 use retention::Retention;
+use staged_data::StagingSessions;
 
 /// The time between two restore points of a cluster that changes.
 pub(crate) const INTERVAL: Duration = Duration::from_secs(60);
@@ -57,6 +58,7 @@ struct Coordinator<'a> {
     collected: u64,
     /// The object store may have a backup from before `backup_store` was set.
     may_have_former: bool,
+    staging: StagingSessions,
 }
 
 /// Runs until it is dropped. `change` is from this node's configuration.
@@ -103,6 +105,7 @@ impl<'a> Coordinator<'a> {
             waiting: Vec::new(),
             collected: 0,
             may_have_former: true,
+            staging: StagingSessions::default(),
         }
     }
 
@@ -152,31 +155,23 @@ impl<'a> Coordinator<'a> {
         Ok(is_unfinished || needs_space)
     }
 
-    /// The generation that `pando gc` asks for. Its request is refused while stranded data is
-    /// missing, because only the points have the files that this data has replaced.
-    async fn wanted_release(&self) -> Result<Generation, FsError> {
+    /// The generation that `pando gc` asks for. Its request is refused while the store lacks staged
+    /// data.
+    async fn wanted_release(&mut self) -> Result<Generation, FsError> {
         let state = &self.node.backup.state;
         let wanted = state.lock().wanted_release;
+        self.staging.update(self.node, &self.root).await?;
         if wanted <= state.lock().released {
             return Ok(wanted);
         }
-        let stranded = self.stranded_sessions().await?;
-        let is_missing = in_time(lacks_segments(self.node, &stranded)).await.unwrap_or(true);
+        let is_missing = in_time(self.staging.has_missing_data(self.node)).await.unwrap_or(true);
         let mut state = state.lock();
-        state.lacks_stranded_data = is_missing;
+        state.lacks_staged_data = is_missing;
         if !is_missing {
             return Ok(wanted);
         }
         state.refuse_release();
         Ok(state.released)
-    }
-
-    async fn stranded_sessions(&self) -> Result<Vec<SessionId>, FsError> {
-        // Without audits, the record of a session that may have lost data never ends.
-        if self.node.cluster.level.present() < FeatureLevel::STAGING_AUDITS {
-            return Ok(Vec::new());
-        }
-        self.root.read(|view| read::stranded_sessions(view)).await
     }
 
     async fn catalog(&mut self) -> Result<&mut Catalog, FsError> {
@@ -262,14 +257,14 @@ impl<'a> Coordinator<'a> {
         wanted: Generation,
     ) -> Result<(), FsError> {
         let present = self.root.read(|view| read::generation(view, ShardId(0))).await?;
-        let has_stranded_data = !self.stranded_sessions().await?.is_empty();
+        let has_stuck_data = self.staging.has_stuck_data();
         let memory = &self.node.backup;
         let lag = memory.state.lock().lag();
         let points = self.points();
         // A reader must have the time to pin the points at a new leader, too.
         let may_expire = self.started.elapsed() >= memory.interval / ROUNDS_PER_INTERVAL;
         let now = if may_expire { self.node.cluster.clock.now() } else { Timestamp(i64::MIN) };
-        let retention = Retention { points, keep: settings.keep, now, present, lag, needs_space, has_stranded_data };
+        let retention = Retention { points, keep: settings.keep, now, present, lag, needs_space, has_stuck_data };
         let by_policy = retention.oldest_kept();
         let before = memory.state.lock().released;
         let is_pinned = memory.state.lock().is_pinned();

@@ -66,8 +66,8 @@ pub async fn run(args: &GcArgs, as_json: bool) -> anyhow::Result<ExitCode> {
     }
     if after.held_bytes > 0 {
         text.push(&format!(
-            "{} stay for restore points: they have a keep time, are being read, have files that missing staged data \
-             has replaced, or no newer one can be made",
+            "{} stay for restore points: they have a keep time, are being read, wait for the upload of staged data, \
+             or no newer one can be made",
             size::show(after.held_bytes)
         ));
     }

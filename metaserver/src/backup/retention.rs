@@ -8,9 +8,9 @@ use pando_types::{Generation, Timestamp};
 
 /// While the backup stalls, its last point holds deleted bytes for at least this long.
 const STALL_TIME_MAX: Duration = Duration::from_secs(86_400);
-/// While data is stranded on a staging disk, points last at least this long. They have the files
+/// While data is stuck on a staging disk, points last at least this long. They have the files
 /// that it has replaced, and a loss at night is noticed only the next day.
-const STRANDED_KEEP_TIME: Duration = Duration::from_secs(2 * 86_400);
+const STUCK_KEEP_TIME: Duration = Duration::from_secs(2 * 86_400);
 
 #[derive(Clone, Copy)]
 pub(super) struct Retention<'a> {
@@ -23,8 +23,8 @@ pub(super) struct Retention<'a> {
     /// For how long changes have waited for a point.
     pub lag: Duration,
     pub needs_space: bool,
-    /// Some staged data may be missing, and its mount does not upload it.
-    pub has_stranded_data: bool,
+    /// Some staged data is lost, or is not being uploaded.
+    pub has_stuck_data: bool,
 }
 
 impl Retention<'_> {
@@ -48,7 +48,7 @@ impl Retention<'_> {
     }
 
     fn keep_time(&self) -> Duration {
-        if self.has_stranded_data { self.keep.time().max(STRANDED_KEEP_TIME) } else { self.keep.time() }
+        if self.has_stuck_data { self.keep.time().max(STUCK_KEEP_TIME) } else { self.keep.time() }
     }
 }
 
@@ -79,7 +79,7 @@ mod tests {
             present: Generation(PRESENT),
             lag: Duration::ZERO,
             needs_space: false,
-            has_stranded_data: false,
+            has_stuck_data: false,
         };
         change(&mut retention);
         retention.oldest_kept().0
@@ -94,9 +94,9 @@ mod tests {
     }
 
     #[test]
-    fn points_last_two_days_while_staged_data_is_stranded() {
-        assert_eq!(oldest_kept(&[1, 2, 3], 2881, |it| it.has_stranded_data = true), 1);
-        assert_eq!(oldest_kept(&[1, 2, 3], 2882, |it| it.has_stranded_data = true), 2);
+    fn points_last_two_days_while_staged_data_is_stuck() {
+        assert_eq!(oldest_kept(&[1, 2, 3], 2881, |it| it.has_stuck_data = true), 1);
+        assert_eq!(oldest_kept(&[1, 2, 3], 2882, |it| it.has_stuck_data = true), 2);
     }
 
     #[test]

@@ -33,8 +33,8 @@ pub(crate) struct BackupState {
     pub released: Generation,
     /// `pando gc` wants this generation released.
     pub wanted_release: Generation,
-    /// At the last request of `pando gc`, the store lacked staged data that nobody was uploading.
-    pub lacks_stranded_data: bool,
+    /// At the last request of `pando gc`, the store lacked staged data.
+    pub lacks_staged_data: bool,
     /// That request was dropped then: for this reason, or because no new point could be made.
     refused_at: Option<Instant>,
     pub pinned_until: Option<Instant>,
@@ -78,7 +78,7 @@ impl BackupState {
     }
 
     pub fn refuses_release(&self) -> bool {
-        let has_reason = self.failure.is_some() || self.lacks_stranded_data;
+        let has_reason = self.failure.is_some() || self.lacks_staged_data;
         self.is_pinned() || (has_reason && self.refused_at.is_some_and(|at| at.elapsed() < REFUSAL_TIME))
     }
 

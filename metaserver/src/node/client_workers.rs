@@ -53,6 +53,12 @@ impl ClientWorkers {
         self.last_sweep = Some(now);
     }
 
+    /// The sessions whose last report has this kind of worker.
+    pub fn sessions_with(&self, kind: WorkerKind) -> Vec<SessionId> {
+        let stuck = self.reports.iter().filter(|(_, report)| report.workers.contains_key(&kind));
+        stuck.map(|(client, _)| client.session).collect()
+    }
+
     /// A sentence for each kind of worker, which names the client with the oldest problem.
     pub fn problems(&mut self, now: Instant) -> Vec<String> {
         self.sweep(now);
@@ -116,6 +122,7 @@ mod tests {
         table.record(client(2), failing("recalls", 60), now);
         table.record(client(3), failing("any text", 60), now);
         assert_eq!(table.problems(now).len(), 2);
+        assert_eq!(table.sessions_with(WorkerKind::WriteBack), [SessionId(1)]);
         table.record(client(1), Vec::new(), now);
         assert_eq!(table.problems(now).len(), 1);
         assert!(table.problems(now + VALID_TIME).is_empty());

@@ -226,6 +226,7 @@ fn files_that_lost_staged_data_has_replaced_stay_in_the_backup() {
     fs::rename(writer.join("renamed.tmp"), writer.join("renamed")).unwrap();
     setup.kill_mount(1);
     fs::rename(&away, setup.objects()).unwrap();
+    assert!(admin(&["gc"]).contains("stay for restore points"), "the session has not ended yet");
     let status = text(&pando("status", &address));
     let disk = status.lines().find_map(|line| line.strip_prefix("bytes of files are only on ")).unwrap();
     assert!(admin(&["gc", "--give-up", disk]).contains("stay for restore points"));
