@@ -138,7 +138,7 @@ pub const LAYERS: &[Layer] = &[
             "extract remove restore trash",
             "clone",
             "clone_directory diff du schedule",
-            "checkpoint damaged flush import project snapshot space tenants volume warm",
+            "checkpoint damaged damaged_copies flush import project snapshot space tenants volume warm",
             "mount_path mount_status",
             "error file_walk",
             "attributes certificates clone_watch limits outage",

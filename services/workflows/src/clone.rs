@@ -12,6 +12,7 @@ use pando_types::{FileName, InodeId, NamedSnapshot};
 
 use crate::clone_directory::CloneDirectory;
 use crate::clone_watch::{CloneCounts, CloneWatch};
+use crate::damaged_copies;
 use crate::error::{PathContext, Result, WorkflowError};
 use crate::mount_path::{MountPath, SNAPSHOTS, canonicalize_parent, must_be_writable};
 
@@ -118,6 +119,6 @@ async fn clone_inode(
     };
     let damaged = watch.run(&progress, work).await.ok_or(WorkflowError::CloneCancelled)??;
     temporary.publish(TEMPORARY_NAME, target)?;
-    from.meta.mark_damaged_copies(&damaged).await.context("record the damaged files of", target)?;
+    damaged_copies::mark(from, &[target.to_owned()], damaged).await?;
     Ok(ClonedTree { path: target.into(), counts: CloneCounts::of(&progress) })
 }

@@ -17,6 +17,7 @@ pub mod clone;
 mod clone_directory;
 mod clone_watch;
 pub mod damaged;
+mod damaged_copies;
 pub mod diff;
 pub mod du;
 mod error;

@@ -27,7 +27,7 @@ use crate::clone_watch::{CloneCounts, CloneWatch};
 use crate::error::{PathContext, Result, WorkflowError};
 use crate::limits::RESTORE_PARALLEL_MAX;
 use crate::mount_path::{MountPath, SNAPSHOTS, must_be_writable};
-use crate::{damaged, snapshot};
+use crate::{damaged, damaged_copies, snapshot};
 
 /// A finished restore.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -199,8 +199,8 @@ impl Restore<'_> {
                     restored.context("restore the quotas below", &self.top.path)?;
                 }
                 self.publish(group, temporary).await?;
-                let marked = self.top.meta.mark_damaged_copies(&notable.damaged).await;
-                marked.context("record the damaged files of", &self.top.path)?;
+                let restored: Vec<PathBuf> = group.paths.iter().map(|path| self.top.path.join(path)).collect();
+                damaged_copies::mark(self.top, &restored, notable.damaged).await?;
             }
             self.restore_settings_of_remade(&plan.touched_directories).await?;
             self.restore_attributes(&plan.touched_directories).await

@@ -10,6 +10,7 @@ use pando_tests::needs;
 use pando_tests::pando::{DEADLINE, binary, run, scratch, text, wait_for};
 use pando_tests::route::UPLOADED_BYTES;
 
+use crate::assert_errno;
 use crate::failures::faults::SmallDisk;
 use crate::sharing::single_server::SingleServer;
 
@@ -134,6 +135,7 @@ fn copy_that_shares_lost_staged_data_is_damaged_too() {
     fs::write(&last, seeded(1, 2 << 20)).unwrap();
     fs::copy(&last, setup.mount(0).join("best")).unwrap();
     assert!(setup.metric(0, "staging_bytes") < 3 << 20, "the copy shares the segment");
+    fs::create_dir(setup.mount(0).join(".snap/staged")).unwrap();
     let mut delete = Command::new("find");
     delete.arg(folder.path()).args(["-type", "f", "-size", "+1000k", "-delete"]);
     assert!(run(delete, DEADLINE).status.success());
@@ -142,6 +144,15 @@ fn copy_that_shares_lost_staged_data_is_damaged_too() {
         (damaged.contains("/last") && damaged.contains("/best")).then_some(())
     });
     assert!(fs::copy(&last, setup.mount(0).join("later")).is_err());
+
+    fs::rename(setup.objects().with_extension("away"), setup.objects()).unwrap();
+    let is_staged = || text(&pando("status", setup.address())).contains("bytes of files are only on");
+    wait_for("the report of the loss", DEADLINE, || (!is_staged()).then_some(()));
+    let mut restore = Command::new(binary());
+    restore.args(["snapshot", "restore"]).arg(setup.mount(0)).arg("staged");
+    let restored = run(restore, DEADLINE);
+    assert!(restored.status.success(), "{}", text(&restored));
+    assert_errno(fs::rename(&last, setup.mount(0).join("published")), libc::EIO);
 }
 
 fn checkpoint_verb(verb: &str, path: &Path, flags: &[&str]) -> String {
