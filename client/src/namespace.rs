@@ -696,6 +696,10 @@ impl Metadata for Namespace {
         })
     }
 
+    fn lose_segments(&self, segments: Vec<SegmentId>) -> BoxFuture<'_, Result<(), FsError>> {
+        Box::pin(self.meta.lose_segments(segments))
+    }
+
     fn accept_damage(&self, inode: InodeId) -> BoxFuture<'_, Result<bool, FsError>> {
         Box::pin(async move {
             self.deliver_for(&[inode]).await;

@@ -244,9 +244,9 @@ impl Client {
         length: u64,
     ) -> Result<Option<u64>, FsError> {
         let Some((from, to)) = self.shared.files.clonable(from, to) else { return Ok(None) };
-        if !self.shared.files.prepare_clone(from, to).await? {
-            return Ok(None);
-        }
+        self.shared.files.commit_inode(from).await?;
+        self.shared.files.report_loss(from).await?;
+        self.shared.files.report_loss(to).await?;
         let length = length.min(self.getattr(from).await?.size.saturating_sub(from_offset));
         if length < CLONE_BYTES_MIN {
             return Ok(None);

@@ -11,6 +11,7 @@ use futures::stream::{self, StreamExt};
 use pando_tasks::Worker;
 use pando_types::attr::FIRST_VERSION;
 use pando_types::command::DamageChange;
+use pando_types::limits::SEGMENTS_PER_REQUEST_MAX;
 use pando_types::{Errno, ErrorKind, FsError, InodeId, RangeSet, SegmentId};
 
 use crate::file::Files;
@@ -170,7 +171,9 @@ impl Files {
     /// Records the losses of the files whose segments the staging disk has lost.
     async fn record_staging_losses(&self) {
         let Some(staging) = &self.segments.staging else { return };
-        for (segment, inodes) in staging.take_lost() {
+        let lost = staging.take_lost();
+        let segments: Vec<SegmentId> = lost.keys().copied().collect();
+        for (segment, inodes) in lost {
             for inode in inodes {
                 if let Err(error) = self.record_lost_segment(inode, segment).await {
                     tracing::warn!(%inode, %error, "cannot find out whether a file needs a lost segment");
@@ -178,6 +181,17 @@ impl Files {
                         staging.note_lost(segment, vec![inode]);
                     }
                 }
+            }
+        }
+        if !self.metadata.records_damage() {
+            return;
+        }
+        // Only the shard knows the clones and snapshots that share these segments.
+        let of_slots = segments.chunk_by(|one, other| one.slot() == other.slot());
+        for batch in of_slots.flat_map(|ids| ids.chunks(SEGMENTS_PER_REQUEST_MAX)) {
+            if let Err(error) = self.metadata.lose_segments(batch.to_vec()).await {
+                tracing::warn!(%error, "cannot tell the servers of lost segments yet");
+                batch.iter().for_each(|segment| staging.note_lost(*segment, Vec::new()));
             }
         }
     }

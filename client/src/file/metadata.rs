@@ -48,11 +48,15 @@ pub(crate) trait Metadata: SegmentMetadata {
     }
     /// The session, unless it is known to have ended.
     fn session(&self) -> Option<SessionId>;
-    /// Whether the shards record damaged files. The next three calls are made only then.
+    /// Whether the shards record damaged files. The next four calls are made only then.
     fn records_damage(&self) -> bool {
         false
     }
     fn record_damage(&self, _inode: InodeId, _change: DamageChange) -> BoxFuture<'_, Result<Attr, FsError>> {
+        unreachable!("damage is not recorded")
+    }
+    /// See [`pando_metaclient::Meta::lose_segments`].
+    fn lose_segments(&self, _segments: Vec<SegmentId>) -> BoxFuture<'_, Result<(), FsError>> {
         unreachable!("damage is not recorded")
     }
     /// Returns whether the file was damaged.

@@ -312,14 +312,6 @@ impl Files {
         (is_allowed && source != target && source.slot() == target.slot()).then_some((source, target))
     }
 
-    /// Commits the source of a clone. Returns false if its data must be copied instead.
-    pub(crate) async fn prepare_clone(self: &Arc<Self>, source: InodeId, target: InodeId) -> Result<bool, FsError> {
-        self.commit_inode(source).await?;
-        self.report_loss(source).await?;
-        self.report_loss(target).await?;
-        Ok(self.segments.staging.as_ref().is_none_or(|staging| staging.note_clone(source, target)))
-    }
-
     /// Keeps a closed inode closed while one of its names is removed.
     pub(crate) fn block_opens(&self, inode: Option<InodeId>) -> UnlinkGuard {
         self.table.block_opens(inode)

@@ -49,8 +49,6 @@ const LOG_TARGET: &str = "pando_client::file::segments::staging";
 const COPY_SHARE: u64 = 8;
 /// The most copies for which memory is reserved. Further ones use free memory.
 const RESERVED_COPIES_MAX: u64 = 8;
-/// Each clone rewrites the list of a staged segment's files. Beyond this length, data is copied.
-const FILES_PER_SEGMENT_MAX: usize = 64;
 /// A session is unregistered only after this long without new segments, because each change costs a
 /// log entry. While segments are staged, the registration is also verified at this interval.
 const QUIET_TIME: Duration = Duration::from_secs(2);
@@ -230,22 +228,6 @@ impl StagingArea {
     pub(crate) fn may_upload(&self, id: SegmentId) -> bool {
         let index = self.lock();
         index.segments.contains_key(&id) || index.uploading.contains(&id)
-    }
-
-    /// Records that a clone will share the staged segments of a file, and so their loss. Returns
-    /// false if one of them has too many files already.
-    pub(crate) fn note_clone(&self, original: InodeId, clone: InodeId) -> bool {
-        let DiskIndex { segments, files, .. } = &mut *self.lock();
-        for (id, users) in files {
-            if users.inodes.contains(&original) && !users.inodes.contains(&clone) {
-                if users.inodes.len() >= FILES_PER_SEGMENT_MAX {
-                    return false;
-                }
-                let bytes = segments.get(id).map_or(0, |segment| segment.bytes);
-                *users = self.disk.saved.save_segment(*id, bytes, [&users.inodes[..], &[clone]].concat());
-            }
-        }
-        true
     }
 
     /// Records that a lost segment had bytes of these files.

@@ -186,7 +186,7 @@ fn dispatch<V: View>(txn: &mut Txn<'_, V>, op: OpId, command: &Command) -> Resul
         Command::ReleaseOrphans { inodes } => orphan::release(txn, op.session, inodes),
         Command::Reclaim { inodes } => reclaim::reclaim(txn, inodes),
         Command::ForgetSegments { .. } | Command::Unlog { .. }
-        | Command::AbandonSegments { .. } => change_segments(txn, command),
+        | Command::AbandonSegments { .. } | Command::LoseSegments { .. } => change_segments(txn, command),
         Command::SetShardMap(map) => shard_map::set(txn, map),
         Command::Prepare { .. } | Command::Finish { .. } | Command::Abort { .. }
         | Command::Forget { .. } => change_intents(txn, command),
@@ -274,6 +274,7 @@ fn change_segments<V: View>(txn: &mut Txn<'_, V>, command: &Command) -> Result<R
         Command::ForgetSegments { segments } => segments::forget(txn, segments),
         Command::Unlog { segments } => logged::unlog(txn, segments),
         Command::AbandonSegments { segments, .. } => segments::abandon(txn, segments),
+        Command::LoseSegments { segments, .. } => segments::lose(txn, segments),
         _ => unreachable!("`dispatch` passes only these"),
     }
 }

@@ -415,6 +415,14 @@ pub enum Command {
         /// At most [`crate::limits::SEGMENTS_PER_REQUEST_MAX`].
         segments: Vec<SegmentId>,
     },
+    /// The sender has lost these staged segments of its session. No whole file can share them any
+    /// more, and the leader records the files that do as damaged. Reply: [`Reply::Done`].
+    LoseSegments {
+        /// Any inode of the segments' slot.
+        home: InodeId,
+        /// At most [`crate::limits::SEGMENTS_PER_REQUEST_MAX`].
+        segments: Vec<SegmentId>,
+    },
 }
 
 /// Whether the attribute of a [`Command::SetXattr`] may or must exist.

@@ -143,6 +143,26 @@ pub(crate) async fn audit_extents(node: &LocalNode, request: AuditExtents) -> Re
     Ok(page.next.map(|(file, offset)| AuditExtents { session, file, offset }))
 }
 
+/// Records the files that use segments which a running session has lost, also their clones.
+pub(crate) async fn record_users(
+    node: &LocalNode,
+    session: SessionId,
+    slot: SlotId,
+    lost: Vec<SegmentId>,
+) -> Result<(), FsError> {
+    let lost = BTreeSet::from_iter(lost);
+    let mut next = Some((InodeId::new(slot, 0), 0));
+    while let Some(from) = next {
+        let mut page = read_slot(node, slot, |view, _| read::session_extents(view, session, from, PAGE_LENGTH)).await?;
+        page.found.retain(|(_, extent)| lost.contains(&extent.segment));
+        for of_file in page.found.chunk_by(|one, other| one.0 == other.0) {
+            record(node, of_file[0].0, of_file.iter().map(|(_, extent)| *extent).collect(), &lost).await?;
+        }
+        next = page.next;
+    }
+    Ok(())
+}
+
 /// Logs an entry only if the file's record differs from the store.
 async fn record(
     node: &LocalNode,

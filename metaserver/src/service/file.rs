@@ -171,7 +171,9 @@ async fn change(node: &LocalNode, caller: &Caller, epoch: MapEpoch, request: App
             Ok(Reply::Refused(Errno::EBUSY))
         }
         Command::Lock { .. } => leader.change_file_locks(envelope, is_retry).await,
-        Command::Damage { .. } | Command::ReportStaged { .. } => Box::pin(report_loss(node, &leader, envelope)).await,
+        Command::Damage { .. } | Command::ReportStaged { .. } | Command::LoseSegments { .. } => {
+            Box::pin(report_loss(node, &leader, envelope)).await
+        }
         Command::Detach { directory, .. } => {
             let delay = removed::removal_delay(node, &leader.replica, directory);
             let reply = Box::pin(charge::run(node, &leader, envelope, may_cross)).await?;
@@ -204,6 +206,9 @@ async fn report_loss(node: &LocalNode, leader: &Leader, envelope: Envelope) -> R
             Reply::Inode(_),
         ) => damage::spread_marks(node, inode).await,
         (Command::ReportStaged { session, .. }, Reply::Done) => node.damage.audit_again(session),
+        (Command::LoseSegments { home, segments }, Reply::Done) => {
+            damage::audit::record_users(node, envelope.op.session, home.slot(), segments).await?;
+        }
         _ => {}
     }
     Ok(reply)

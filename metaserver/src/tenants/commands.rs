@@ -131,7 +131,7 @@ fn each_inode(command: &mut Command, visit: &mut impl FnMut(&mut InodeId, Option
         // The inode only names a shard, and the reply is one of the sender's session.
         Cancel { .. } => {}
         // The engine ignores the segments of other sessions.
-        AbandonSegments { .. } => {}
+        AbandonSegments { .. } | LoseSegments { .. } => {}
         Stage { .. } | ReportStaged { .. } => {}
         OpenSession | ReopenSession { .. } | OpenTenantSession { .. } | JoinSession { .. } | CloseSession { .. }
         | Prepare { .. } | Decide(_) | Finish { .. } | Abort { .. } | Forget { .. } | Fragment { .. }

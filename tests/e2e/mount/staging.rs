@@ -136,18 +136,26 @@ fn copy_that_shares_lost_staged_data_is_damaged_too() {
     fs::copy(&last, setup.mount(0).join("best")).unwrap();
     assert!(setup.metric(0, "staging_bytes") < 3 << 20, "the copy shares the segment");
     fs::create_dir(setup.mount(0).join(".snap/staged")).unwrap();
+    let clone = |name: &str| {
+        let mut command = Command::new(binary());
+        command.arg("clone").arg(setup.mount(0).join(".snap/staged/last")).arg(setup.mount(0).join(name));
+        let cloned = run(command, DEADLINE);
+        assert!(cloned.status.success(), "{}", text(&cloned));
+    };
+    clone("before");
     let mut delete = Command::new("find");
     delete.arg(folder.path()).args(["-type", "f", "-size", "+1000k", "-delete"]);
     assert!(run(delete, DEADLINE).status.success());
-    wait_for("the damage of both files", DEADLINE, || {
+    wait_for("the damage of all three files", DEADLINE, || {
         let damaged = text(&pando("damaged", setup.address()));
-        (damaged.contains("/last") && damaged.contains("/best")).then_some(())
+        ["/last", "/best", "/before"].iter().all(|name| damaged.contains(name)).then_some(())
     });
     assert!(fs::copy(&last, setup.mount(0).join("later")).is_err());
 
-    fs::rename(setup.objects().with_extension("away"), setup.objects()).unwrap();
-    let is_staged = || text(&pando("status", setup.address())).contains("bytes of files are only on");
-    wait_for("the report of the loss", DEADLINE, || (!is_staged()).then_some(()));
+    // The mount goes on staging, so its record does not show the loss.
+    fs::write(setup.mount(0).join("other"), seeded(2, 2 << 20)).unwrap();
+    clone("after");
+    assert_errno(fs::rename(setup.mount(0).join("after"), setup.mount(0).join("published")), libc::EIO);
     let mut restore = Command::new(binary());
     restore.args(["snapshot", "restore"]).arg(setup.mount(0)).arg("staged");
     let restored = run(restore, DEADLINE);

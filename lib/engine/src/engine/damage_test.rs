@@ -66,6 +66,26 @@ fn damaged_file_shares_no_range_with_another() {
 }
 
 #[test]
+fn lost_segment_is_shared_only_with_a_damaged_file_until_the_store_has_it() {
+    let mut world = World::new();
+    let from = world.file(ROOT, "model");
+    let to = world.file(ROOT, "copy");
+    world.write(from, &[(0, 100)]);
+    let extents = read::content(&world.view(), from, 0).unwrap().extents;
+    let segments = vec![extents[0].segment];
+    let range = pando_types::command::CloneRange { from, from_offset: 0, to, to_offset: 0, length: 100 };
+    let clone = Command::CloneRange(range);
+    assert_eq!(world.run(Command::LoseSegments { home: ROOT, segments }), Reply::Done);
+    assert_eq!(world.run(clone.clone()), Reply::Refused(Errno::EOPNOTSUPP));
+    lose(&mut world, to, 0, 10);
+    assert!(matches!(world.run(clone.clone()), Reply::Inode(_)));
+    assert_eq!(world.run(clone.clone()), Reply::Refused(Errno::EOPNOTSUPP), "the clone has repaired its target");
+    world.lead(Command::Damage { inode: from, change: DamageChange::Audited { missing: vec![], stored: extents } });
+    assert!(matches!(world.run(clone), Reply::Inode(_)));
+    world.fsck();
+}
+
+#[test]
 fn only_writes_at_an_offset_holes_and_truncations_repair_damage() {
     let mut world = World::new();
     let file = world.file(ROOT, "file");

@@ -213,7 +213,7 @@ fn check_reads_each_dentry_and_extent_once() {
 
 #[test]
 fn damaged_segments_are_reported() {
-    let live = |live| Segment { length: 10, live, birth: Generation::FIRST }.encode();
+    let live = |live| Segment { length: 10, live, birth: Generation::FIRST, is_lost: false }.encode();
     broken("says 9 live bytes", |s| s.put(segment::key(s.segment(1)), live(9)));
     broken("says 11 live bytes", |s| s.put(segment::key(s.segment(1)), live(11)));
     broken("and no record", |s| s.delete(segment::key(s.segment(1))));

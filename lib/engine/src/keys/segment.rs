@@ -1,7 +1,8 @@
 //! Segment accounting: live bytes of each segment, and segments that are dead.
 //!
-//! Live: key (slot, session, sequence u64); value version, length, live, birth u64. Dead: the same
-//! key under its own kind; value version, length u64, and in version 2 died u64.
+//! Live: key (slot, session, sequence u64); value version, length, live, birth u64. Version 2
+//! means that the segment is lost. Dead: the same key under its own kind; value version, length
+//! u64, and in version 2 died u64.
 //! Invariants: live = sum of the extents in it, never 0; a segment is live or dead, not both.
 
 use pando_types::{FeatureLevel, Format, FormatVersion, Generation, SegmentId, SessionId};
@@ -12,7 +13,8 @@ use crate::error::Corrupt;
 
 const DEAD_SEGMENT_VERSION: &FormatVersion = Format::DeadSegment.at(FeatureLevel::FIRST);
 const HELD_SEGMENT_VERSION: &FormatVersion = Format::DeadSegment.at(FeatureLevel::BACKUPS);
-const LIVE_SEGMENT_VERSION: &FormatVersion = Format::LiveSegment.only();
+const LIVE_SEGMENT_VERSION: &FormatVersion = Format::LiveSegment.at(FeatureLevel::FIRST);
+const LOST_SEGMENT_VERSION: &FormatVersion = Format::LiveSegment.at(FeatureLevel::DAMAGE);
 
 /// The live record's value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -23,6 +25,8 @@ pub struct Segment {
     pub live: u64,
     /// Generation of its commit, or of its last write before [`FeatureLevel::BACKUPS`].
     pub birth: Generation,
+    /// Its writer has lost it before the upload.
+    pub is_lost: bool,
 }
 
 /// The live record's key.
@@ -87,7 +91,8 @@ pub fn parse(key: &[u8]) -> Result<SegmentId, Corrupt> {
 impl Segment {
     pub fn encode(&self) -> Vec<u8> {
         let mut value = Vec::with_capacity(25);
-        value.push(LIVE_SEGMENT_VERSION.number);
+        let version = if self.is_lost { LOST_SEGMENT_VERSION } else { LIVE_SEGMENT_VERSION };
+        value.push(version.number);
         for field in [self.length, self.live, self.birth.0] {
             value.extend_from_slice(&field.to_le_bytes());
         }
@@ -96,7 +101,8 @@ impl Segment {
 
     pub fn decode(bytes: &[u8]) -> Result<Segment, Corrupt> {
         let mut fields = Fields::value(Format::LiveSegment, bytes)?;
-        let segment = Segment { length: fields.u64()?, live: fields.u64()?, birth: Generation(fields.u64()?) };
+        let is_lost = bytes[0] == LOST_SEGMENT_VERSION.number;
+        let segment = Segment { length: fields.u64()?, live: fields.u64()?, birth: Generation(fields.u64()?), is_lost };
         fields.end()?;
         Ok(segment)
     }
@@ -115,19 +121,19 @@ mod tests {
         let head = |kind| [0, 0, 0, 1, kind];
         assert_eq!(key(id), [&head(0x26)[..], &rest].concat());
         assert_eq!(dead_key(id), [&head(0x27)[..], &rest].concat());
-        let segment = Segment { length: 4, live: 5, birth: Generation(6) };
+        let segment = Segment { length: 4, live: 5, birth: Generation(6), is_lost: false };
         assert_eq!(segment.encode(), [1, 4, 0, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0, 6, 0, 0, 0, 0, 0, 0, 0]);
         assert_eq!(DeadSegment { length: 9, died: None }.encode(), [1, 9, 0, 0, 0, 0, 0, 0, 0]);
     }
 
     proptest! {
         #[test]
-        fn round_trip(session: u64, sequence: u64, numbers: [u64; 3]) {
+        fn round_trip(session: u64, sequence: u64, numbers: [u64; 3], is_lost: bool) {
             let id = SegmentId { session: SessionId(session), sequence };
             prop_assert_eq!(parse(&dead_key(id)).unwrap(), id);
             let dead = DeadSegment { length: numbers[0], died: Some(Generation(numbers[1])) };
             prop_assert_eq!(DeadSegment::decode(&dead.encode()).unwrap(), dead);
-            let segment = Segment { length: numbers[0], live: numbers[1], birth: Generation(numbers[2]) };
+            let segment = Segment { length: numbers[0], live: numbers[1], birth: Generation(numbers[2]), is_lost };
             prop_assert_eq!(Segment::decode(&segment.encode()).unwrap(), segment);
         }
 

@@ -44,6 +44,10 @@ pub(super) fn clone_range<V: View>(
         None if txn.head(from)?.is_some_and(|source| source.is_damaged()) => return Err(Errno::EOPNOTSUPP.into()),
         None => stored(txn, from, (from_offset, from_end))?,
     };
+    // A lost segment is shared only with a file that is damaged already.
+    if !target.is_damaged() && segments::any_is_lost(txn, &shared)? {
+        return Err(Errno::EOPNOTSUPP.into());
+    }
     let bytes = shared.iter().filter_map(|extent| extent.clip(from_offset, from_end)).map(|part| part.length).sum();
     let growth = range_growth(txn, (to, &target), (to_offset, to_end), bytes)?;
     growth.require(txn)?;
@@ -190,6 +194,9 @@ pub(super) fn clone_files<V: View>(txn: &mut Txn<'_, V>, clone: &CloneFiles) -> 
             return Err(Errno::E2BIG.into());
         }
         originals.push(original);
+    }
+    if segments::any_is_lost(txn, originals.iter().flat_map(|original| &original.extents))? {
+        return Err(Errno::EIO.into());
     }
     let charge = originals.iter().fold(Amount::ZERO, |sum, original| sum + original.inode.head.charge());
     let growth = Growth::new(head.project, charge);

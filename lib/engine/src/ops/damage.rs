@@ -12,7 +12,7 @@ use pando_types::damage::LOST_RANGES_MAX;
 use pando_types::limits::EXTENTS_PER_COMMIT_MAX;
 use pando_types::{Errno, Extent, FileKind, FileRange, InodeId, RangeSet, Reply};
 
-use super::{OpError, extents, names};
+use super::{OpError, extents, names, segments};
 use crate::error::{Corrupt, EngineError, ReadError};
 use crate::keys::damage::{self, FileDamage};
 use crate::keys::inode::{DAMAGED, Head};
@@ -82,15 +82,18 @@ fn record_audit<V: View>(
     missing: &[Extent],
     stored: &[Extent],
 ) -> Result<(), OpError> {
-    let missing = ranges_in_use(txn, id, missing)?;
-    if !missing.is_empty() {
+    let missing_ranges = ranges_in_use(txn, id, missing)?;
+    if !missing_ranges.is_empty() {
         mark(txn, id, id)?;
+    }
+    for extent in stored {
+        segments::set_lost(txn, extent.segment, false)?;
     }
     let mut damage = load(txn, id)?;
     for (from, to) in ranges_in_use(txn, id, stored)?.iter() {
         damage.unstored.remove(from, to);
     }
-    damage.unstored.merge(&missing);
+    damage.unstored.merge(&missing_ranges);
     Ok(store(txn, id, damage)?)
 }
 

@@ -1,6 +1,8 @@
 //! Counts the live bytes of segments, which are the bytes that extents refer to.
 
-use pando_types::{FeatureLevel, Generation, Reply, SegmentId};
+use std::collections::BTreeSet;
+
+use pando_types::{Extent, FeatureLevel, Generation, Reply, SegmentId};
 
 use super::OpError;
 use crate::effect::Effect;
@@ -21,7 +23,7 @@ pub(super) fn add<V: View>(txn: &mut Txn<'_, V>, id: SegmentId, length: u64, liv
         return mark_dead(txn, id, DeadSegment { length, died: None });
     }
     let birth = txn.generation();
-    txn.put(segment::key(id), Segment { length, live, birth }.encode());
+    txn.put(segment::key(id), Segment { length, live, birth, is_lost: false }.encode());
 }
 
 /// Adds live bytes for a clone or a history record.
@@ -88,4 +90,39 @@ pub(super) fn abandon<V: View>(txn: &mut Txn<'_, V>, segments: &[SegmentId]) -> 
         }
     }
     Ok(Reply::Done)
+}
+
+/// Records that the sender has lost these staged segments. Ignores those of other sessions.
+pub(super) fn lose<V: View>(txn: &mut Txn<'_, V>, segments: &[SegmentId]) -> Result<Reply, OpError> {
+    for &id in segments {
+        if id.session == txn.client && txn.owns(id.slot()) {
+            set_lost(txn, id, true)?;
+        }
+    }
+    Ok(Reply::Done)
+}
+
+/// Ignores a segment that is not live.
+pub(super) fn set_lost<V: View>(txn: &mut Txn<'_, V>, id: SegmentId, is_lost: bool) -> Result<(), EngineError> {
+    if let Some(record) = find(txn, id)?.filter(|record| record.is_lost != is_lost) {
+        txn.put(segment::key(id), Segment { is_lost, ..record }.encode());
+    }
+    Ok(())
+}
+
+pub(super) fn any_is_lost<'e, V: View>(
+    txn: &Txn<'_, V>,
+    extents: impl IntoIterator<Item = &'e Extent>,
+) -> Result<bool, EngineError> {
+    let segments: BTreeSet<SegmentId> = extents.into_iter().map(|extent| extent.segment).collect();
+    for id in segments {
+        if find(txn, id)?.is_some_and(|record| record.is_lost) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+fn find<V: View>(txn: &Txn<'_, V>, id: SegmentId) -> Result<Option<Segment>, EngineError> {
+    Ok(txn.get(&segment::key(id))?.map(|value| Segment::decode(&value)).transpose()?)
 }

@@ -278,6 +278,7 @@ impl Model {
             | Command::IndexUses { .. }
             | Command::Damage { .. }
             | Command::AbandonSegments { .. }
+            | Command::LoseSegments { .. }
             | Command::RecallAllowance { .. }
             | Command::GrantAllowance { .. }
             | Command::NearQuota(_)

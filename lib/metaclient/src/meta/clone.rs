@@ -15,7 +15,7 @@ use pando_types::command::{
     AttrChange, CloneFiles, CloneRange, Commit, CommitContent, Create, DamageChange, FileCommit, NewNode, Rename,
     RenameMode, SetTime, XattrMode,
 };
-use pando_types::limits::DIR_ENTRIES_PER_PAGE_MAX;
+use pando_types::limits::{DIR_ENTRIES_PER_PAGE_MAX, FILE_BYTES_MAX};
 use pando_types::request::DirectoryEntry;
 use pando_types::{
     Attr, Command, Errno, ErrorKind, FileKind, FileName, FileRange, FsError, Generation, InodeId, SlotId,
@@ -400,21 +400,28 @@ impl TreeClone<'_> {
                 }
                 Err(error) => {
                     let (name, original) = files.remove(0);
-                    let copy = self.clone_by_ranges(parent, &name, original).await?;
-                    if is_damage(&error) {
-                        self.notable.lock().damaged.push(copy);
-                    }
-                    Ok(Copies::new())
+                    self.clone_by_ranges(parent, &name, original, is_damage(&error)).await.map(|()| Copies::new())
                 }
             }
         })
     }
 
     /// Clones a file that is damaged or too large for one command, range by range.
-    async fn clone_by_ranges(&self, parent: InodeId, name: &FileName, original: InodeId) -> Result<InodeId, FsError> {
+    async fn clone_by_ranges(
+        &self,
+        parent: InodeId,
+        name: &FileName,
+        original: InodeId,
+        is_damaged: bool,
+    ) -> Result<(), FsError> {
         let source = self.meta.in_same_snapshot(self.source, original)?;
         let create = Create { parent, name: name.clone(), node: NewNode::File, mode: 0o600, umask: 0, uid: 0, gid: 0 };
         let copy = self.meta.create(create).await?.inode;
+        if is_damaged {
+            // Only a damaged file may share lost segments. No range of the clone repairs this byte.
+            let last_byte = FileRange { offset: FILE_BYTES_MAX, length: 1 };
+            self.meta.record_damage(copy, DamageChange::Dropped(vec![last_byte])).await?;
+        }
         let (mut page, mut offset) = (self.meta.content(source, 0).await?, 0);
         let attr = page.attr;
         let inline = page.inline.len() as u64;
@@ -454,9 +461,12 @@ impl TreeClone<'_> {
             offset = last;
             page = self.meta.content(source, offset).await?;
         }
+        if is_damaged {
+            self.meta.accept_damage(copy).await?;
+            self.notable.lock().damaged.push(copy);
+        }
         self.meta.setattr(copy, AttrChange::default(), Some(attr.size)).await?;
-        self.meta.copy_attributes(source, copy).await?;
-        Ok(copy)
+        self.meta.copy_attributes(source, copy).await
     }
 }
 

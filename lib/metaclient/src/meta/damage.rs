@@ -2,7 +2,7 @@
 
 use pando_types::command::DamageChange;
 use pando_types::request::{FoundFile, ListDamaged};
-use pando_types::{Attr, Command, FsError, InodeId};
+use pando_types::{Attr, Command, FsError, InodeId, SegmentId};
 
 use super::Meta;
 use crate::snapshot_inodes::is_snapshot_inode;
@@ -17,6 +17,12 @@ impl Meta {
     /// See [`DamageChange::Accept`].
     pub async fn accept_damage(&self, inode: InodeId) -> Result<(), FsError> {
         self.calls.change(inode.slot(), Command::Damage { inode, change: DamageChange::Accept }).await
+    }
+
+    /// See [`Command::LoseSegments`]. All are of one slot.
+    pub async fn lose_segments(&self, segments: Vec<SegmentId>) -> Result<(), FsError> {
+        let Some(slot) = segments.first().map(|id| id.slot()) else { return Ok(()) };
+        self.calls.change(slot, Command::LoseSegments { home: InodeId::new(slot, 0), segments }).await
     }
 
     /// Visits the damaged files at or below an inode. A snapshot has none.

@@ -33,7 +33,7 @@ impl Command {
             | GrantAllowance { .. } | Purge { .. } | Repack(_) | SetAccessKey { .. } | CommitLogged(..)
             | Unlog { .. } | Declare { .. } | EndGeneration | DeleteSnapshotAtHome { .. } | AmendSnapshots(_)
             | Freeze { .. } | Thaw { .. } | SweepSessions { .. } | LinkSlots { .. }
-            | ExpireSession { .. } | Cancel { .. } | Damage { .. } | AbandonSegments { .. }
+            | ExpireSession { .. } | Cancel { .. } | Damage { .. } | AbandonSegments { .. } | LoseSegments { .. }
             | Unfragment { .. } | RecordUses { .. } | IndexUses { .. } => (None, None),
         };
         first.into_iter().chain(second.filter(|second| first != Some(*second)))

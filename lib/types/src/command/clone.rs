@@ -24,7 +24,8 @@ pub struct CloneRange {
 ///
 /// Errors: EEXIST, EISDIR, ENOENT (not in the snapshot), ESTALE (the snapshot is deleted), EXDEV (a
 /// source is not in the slot of `parent`), E2BIG (more than
-/// [`crate::limits::EXTENTS_PER_COMMIT_MAX`] extents), EIO (a source was damaged in the snapshot).
+/// [`crate::limits::EXTENTS_PER_COMMIT_MAX`] extents), EIO (a source was damaged in the snapshot,
+/// or has a lost segment).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CloneFiles {
     /// The destination directory.

@@ -174,7 +174,7 @@ impl Command {
             CloseSession { .. } | ExpireSession { .. } | SweepSessions { .. } => session_end(self),
             Cancel { home } => bookkeeping(Client).at(*home).since(4),
             Reclaim { inodes } => orphans(Leader, inodes),
-            ForgetSegments { .. } | Unlog { .. } | AbandonSegments { .. } => segment_list(self),
+            ForgetSegments { .. } | Unlog { .. } | AbandonSegments { .. } | LoseSegments { .. } => segment_list(self),
             Damage { inode, change } => damage(*inode, change).since(4),
             DropHistory { records } => bookkeeping(Leader).plus_bytes(records.iter().map(size::bytes).sum()),
             SetShardMap(map) => bookkeeping(Leader).plus_bytes(size::shard_map(map)),
@@ -216,7 +216,7 @@ impl Command {
             | RewindTime(_) | SetProjects(_) | MarkProject { .. } | Retag { .. } | RecallAllowance { .. }
             | GrantAllowance { .. } | NearQuota(_) | Adopt { .. } | Purge { .. } | Repack(_) | SetAccessKey { .. }
             | RecordUses { .. } | IndexUses { .. } | ExpireSession { .. } | Cancel { .. }
-            | Damage { .. } | AbandonSegments { .. }
+            | Damage { .. } | AbandonSegments { .. } | LoseSegments { .. }
             | Annotate { .. } | SkipSessions { .. } | CommitLogged(..) | Unlog { .. } | Declare { .. }
             | EndGeneration | Freeze { .. } | Thaw { .. } | SweepSessions { .. } | LinkSlots { .. }
             | Unfragment { .. } | CreateSnapshotAtHome { .. } | DeleteSnapshotAtHome { .. } | AmendSnapshots(_) => {}
@@ -453,11 +453,13 @@ fn segment_list(command: &Command) -> CommandFacts<'_> {
     match command {
         Command::ForgetSegments { segments } => bookkeeping(SentBy::Leader).plus_numbers(2 * segments.len()),
         Command::Unlog { segments } => bookkeeping(SentBy::Leader).plus_numbers(2 * segments.len()).since(3),
-        Command::AbandonSegments { home, segments } => bookkeeping(SentBy::Client)
-            .at(*home)
-            .plus_numbers(2 * segments.len())
-            .invalid_if(segments.len() > SEGMENTS_PER_REQUEST_MAX, Errno::E2BIG)
-            .since(4),
+        Command::AbandonSegments { home, segments } | Command::LoseSegments { home, segments } => {
+            bookkeeping(SentBy::Client)
+                .at(*home)
+                .plus_numbers(2 * segments.len())
+                .invalid_if(segments.len() > SEGMENTS_PER_REQUEST_MAX, Errno::E2BIG)
+                .since(4)
+        }
         _ => unreachable!("the command is no list of segments"),
     }
 }

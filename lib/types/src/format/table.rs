@@ -130,6 +130,7 @@ formats! {
     }
     LiveSegment "segment record" {
         1, level 1, since (0, 1, 0), ALWAYS, b"\x01\x04\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0\x06\0\0\0\0\0\0\0";
+        2, level 4, since (0, 4, 0), ALWAYS, b"\x02\x04\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0\x06\0\0\0\0\0\0\0";
     }
     DeadSegment "dead segment record" {
         1, level 1, since (0, 1, 0), ALWAYS, b"\x01\x09\0\0\0\0\0\0\0";
