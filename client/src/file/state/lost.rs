@@ -46,7 +46,7 @@ impl FileState {
 
     /// Drops all uncommitted changes. The calls that need them fail with `error`.
     pub(super) fn discard(&mut self, error: FsError) {
-        let ranges = self.unsaved_ranges();
+        let ranges = self.lost_ranges();
         self.pending = PendingChange::default();
         self.active = None;
         self.record_ranges(ranges, error);
@@ -60,7 +60,7 @@ impl FileState {
 
     /// Records all uncommitted changes of the content as lost.
     pub(crate) fn record_loss(&mut self, error: FsError) {
-        let loss = self.loss(self.unsaved_ranges(), error);
+        let loss = self.loss(self.lost_ranges(), error);
         self.events.push(LossEvent::Dropped(loss));
     }
 
@@ -68,6 +68,15 @@ impl FileState {
         let mut ranges = self.dirty.written().clone();
         for piece in self.sealed.iter() {
             ranges.insert(piece.offset, piece.offset + piece.length);
+        }
+        ranges
+    }
+
+    /// A file that has only grown, as by `ftruncate`, lacks its last byte too.
+    fn lost_ranges(&self) -> RangeSet {
+        let mut ranges = self.unsaved_ranges();
+        if self.size() > self.attr.size {
+            ranges.insert(self.size() - 1, self.size());
         }
         ranges
     }

@@ -129,3 +129,19 @@ fn version_seen_during_a_commit_holds_reads_and_applies_after_it() {
     assert_eq!((state.is_behind(), state.size()), (false, 300));
     assert_eq!(state.source(100, 300).err(), Some(MissingPage(100)), "the other client's bytes are not a hole");
 }
+
+#[test]
+fn dropped_growth_is_a_loss_although_nothing_was_written() {
+    use crate::file::losses::LossEvent;
+
+    let budget = crate::memory::budget::Budget::new(1 << 20, 0);
+    let mut state = FileState::new(crate::file::testing::attr(InodeId(1)), true, &budget);
+    state.step(|state| state.truncate(100, Timestamp(2), false), drop);
+    let mut lost = Vec::new();
+    state.step(FileState::mark_lost, |event| {
+        if let LossEvent::Dropped(loss) = event {
+            lost.extend(loss.ranges.iter());
+        }
+    });
+    assert_eq!(lost, [(99, 100)]);
+}
