@@ -220,7 +220,8 @@ fn files_that_lost_staged_data_has_replaced_stay_in_the_backup() {
     let folder = scratch();
     let mut setup = SingleServer::start_with_short_times(1);
     setup.add_mount(&["--staging", folder.path().to_str().unwrap(), "--staged", "/"]);
-    let (reader, writer) = (setup.mount(0).to_owned(), setup.mount(1).to_owned());
+    let reader = setup.mount(0).to_owned();
+    let writer = setup.mount(1).to_owned();
     let address = setup.address().to_owned();
     let admin = |arguments: &[&str]| {
         let mut command = Command::new(binary());
