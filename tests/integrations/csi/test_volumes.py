@@ -264,6 +264,11 @@ def test_clone_outlasts_its_deadline_and_a_kill_of_the_controller(cluster, drive
     source = driver.publish(volume)
     for number in range(1500):
         (source / f"{number % 30}/{number}").mkdir(parents=True)
+    # A snapshot by another client can lack the newest entries of a delegated directory.
+    for directory in source.iterdir():
+        descriptor = os.open(directory, os.O_RDONLY)
+        os.fsync(descriptor)
+        os.close(descriptor)
     with refused("DEADLINE_EXCEEDED"):
         driver.create("copy", source=of_volume(volume), seconds=0.1)
     harness.wait_until("a part", (root / "volumes/copy/incomplete/data").exists)
