@@ -10,9 +10,11 @@ use pando_types::file_lock::Lock;
 use pando_types::{Attr, Errno, FileKind, FsError, Timestamp};
 use pando_vfs::{Caching, EntryReply, KernelRequestHeader, ThreadId};
 
-/// Reported as `st_blksize`. Programs that size their buffers by it (Python, cp) then fill a whole
-/// request with each read or write.
-const BLKSIZE: u32 = 1 << 20;
+/// `st_blksize` of an empty file. Python and C size their buffers by it, and each full buffer is a
+/// request. A killed program loses up to this much of its output.
+const WRITE_BLOCK_BYTES: u32 = 64 << 10;
+/// `st_blksize` of a file with content, as on ext4. A buffered read of one sample reads this much.
+const READ_BLOCK_BYTES: u32 = 4 << 10;
 
 pub(crate) fn header(request: &Request) -> KernelRequestHeader {
     KernelRequestHeader {
@@ -40,7 +42,7 @@ pub(crate) fn file_attr(attr: &Attr) -> FileAttr {
         uid: attr.uid,
         gid: attr.gid,
         rdev: attr.rdev,
-        blksize: BLKSIZE,
+        blksize: if attr.kind == FileKind::File && attr.size > 0 { READ_BLOCK_BYTES } else { WRITE_BLOCK_BYTES },
         flags: 0,
     }
 }
@@ -66,7 +68,7 @@ pub(crate) fn dot_attr(ino: INodeNo) -> FileAttr {
         uid: 0,
         gid: 0,
         rdev: 0,
-        blksize: BLKSIZE,
+        blksize: WRITE_BLOCK_BYTES,
         flags: 0,
     }
 }

@@ -180,12 +180,13 @@ fn fsync_of_files_and_directories_succeeds() {
 }
 
 #[test]
-fn block_size_is_one_mebibyte() {
+fn block_size_is_small_for_a_file_with_content() {
     let test_dir = TestDir::new("blksize");
     fs::write(test_dir.path("file"), seeded(1, 1 << 20)).unwrap();
     let meta = fs::metadata(test_dir.path("file")).unwrap();
     if !test_dir.is_plain() {
-        assert_eq!(meta.blksize(), 1 << 20);
+        assert_eq!(meta.blksize(), 4 << 10);
+        assert_eq!(fs::File::create(test_dir.path("empty")).unwrap().metadata().unwrap().blksize(), 64 << 10);
     }
     assert!(meta.blocks() * 512 >= 1 << 20, "du would show too little");
     let python = "import sys\nf = open(sys.argv[1], 'wb')\nfor i in range(5000): f.write(b'%04d' % i * 250)\n";
