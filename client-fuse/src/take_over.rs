@@ -134,6 +134,8 @@ pub(crate) async fn pause(adapter: &Adapter, mountpoint: &Path) -> Result<Paused
     if !client.mount_state().is_complete() {
         return Err("the mount's state was too large to be saved".into());
     }
+    // The successor drops the pages that are left.
+    timeout_at(Instant::now() + scaled(HAND_OVER_TIME_MAX), adapter.fs.drop_mapped_pages()).await.ok();
     let deadline = Instant::now() + scaled(HAND_OVER_TIME_MAX);
     let slow_store = "the written bytes are not stored in time";
     timeout_at(deadline, client.store_buffers()).await.map_err(|_| slow_store)?.map_err(|error| error.detail)?;

@@ -15,6 +15,7 @@ mod project_list;
 mod projects;
 mod publishing;
 mod remove_tree;
+mod sharing;
 mod snapshots;
 mod summary;
 mod take_over;
@@ -34,7 +35,7 @@ use pando_types::caller::User;
 use pando_types::command::{AttrChange, Create, NewNode, Rename, RenameMode, XattrMode};
 use pando_types::damage::is_withdrawn_name;
 use pando_types::project::TenantName;
-use pando_types::request::{DirectoryPage, ReadDir, Totals};
+use pando_types::request::{ChangeHints, DirectoryPage, ReadDir, Totals};
 use pando_types::uses::NamedJob;
 use pando_types::{Attr, Errno, FileName, FsError, InodeId, XattrName};
 use parking_lot::Mutex;
@@ -356,7 +357,9 @@ impl Client {
         if snapshots::is_reserved(name) {
             return self.lookup_reserved(parent).await;
         }
+        let since = self.moment();
         let attr = self.namespace.lookup(parent, name).await?;
+        let attr = self.exact(attr, since).await?;
         self.namespace.hints().record(parent, name, &attr);
         self.shared.files.losses.note_found(&attr, parent);
         Ok(self.with_local_changes(attr))
@@ -365,7 +368,9 @@ impl Client {
     /// The attributes of an inode. ENOENT.
     pub async fn getattr(&self, inode: InodeId) -> Result<Attr, FsError> {
         self.check_no_panic()?;
-        Ok(self.with_local_changes(self.namespace.getattr(inode).await?))
+        let since = self.moment();
+        let attr = self.namespace.getattr(inode).await?;
+        Ok(self.with_local_changes(self.exact(attr, since).await?))
     }
 
     /// Whether an inode has uncommitted changes, so that the next commit may change its times.
@@ -415,8 +420,10 @@ impl Client {
             return Err(FsError::user(Errno::EINVAL));
         }
         let parent = create.parent;
-        let attr = self.create(create).await?;
-        let opened = self.shared.files.open_new(attr, mode).await?;
+        let mark = self.shared.files.grant_mark();
+        let hints = ChangeHints { opens_for_writing: mode.write && self.has_write_leases(), ..ChangeHints::default() };
+        let attr = self.with_namespace(self.namespace.with_hints(hints)).create(create).await?;
+        let opened = self.shared.files.open_new(attr, mode, mark).await?;
         self.note_open(&opened, OpenMode { read: false, ..mode }, Some(parent));
         Ok(opened)
     }
@@ -477,6 +484,9 @@ impl Client {
             self.forget_loss_if_gone(replaced).await;
         }
         self.shared.files.note_directory(renamed.inode, new_parent);
+        if parent != new_parent {
+            self.shared.files.lose_delegated_lease(renamed.inode);
+        }
         // A job may write a file elsewhere, and move it into place.
         if parent != new_parent && self.namespace.hints().hint(new_parent, new_name).is_some() {
             self.note_write(new_parent);
@@ -502,6 +512,9 @@ impl Client {
         };
         roots.retain(|root| root_of(to) != Some(*root));
         self.shared.recalls.invalidate(&roots);
+        if !roots.is_empty() {
+            self.shared.files.lose_delegated_leases();
+        }
     }
 
     /// Creates a hard link, after committing the file's bytes.
@@ -512,6 +525,7 @@ impl Client {
         let linked = self.namespace.link(inode, parent, name).await;
         let attr = linked.map_err(|error| explain_damage(error, || self.namespace.path(inode).into()))?;
         self.namespace.hints().record(parent, name, &attr);
+        self.shared.files.lose_delegated_lease(inode);
         Ok(self.with_local_changes(attr))
     }
 

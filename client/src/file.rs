@@ -5,6 +5,8 @@
 //! - `write.rs` buffers and uploads bytes, `commit.rs` makes them part of the file, and `read.rs`
 //!   reads them.
 //! - `metadata.rs` reaches the servers, and `cache_group.rs` joins a cache group.
+//! - `sharing.rs` orders reads and writes against other clients, and `mapped.rs` merges the pages
+//!   of shared mappings.
 //! - `receipt.rs` ties a file to its commit's id, and `fencing.rs` its writes to its file locks.
 //! - `losses.rs` remembers the bytes that had to be dropped, and `damage.rs` tells their shards.
 //! - `garbage.rs` removes uploads that no commit needs.
@@ -22,8 +24,10 @@ mod commit;
 mod damage;
 mod fencing;
 mod garbage;
+mod grants;
 pub(crate) mod handle;
 pub(crate) mod losses;
+mod mapped;
 mod memory_wait;
 mod metadata;
 mod metrics;
@@ -37,12 +41,14 @@ mod projects;
 mod read;
 pub(crate) mod receipt;
 mod reclaim;
+mod sharing;
 mod start;
 mod state;
 pub(crate) mod take_over;
 pub(crate) mod unstored;
 mod write;
 
+pub use mapped::MergedPages;
 pub(crate) use metadata::{Committed, Metadata, OutgoingCommit};
 pub(crate) use open_files::Files;
 pub use open_files::{BUFFER_BYTES_MIN, Usage};

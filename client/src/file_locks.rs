@@ -2,7 +2,8 @@
 //!
 //! Most files are locked by one client only. The first client to lock a file becomes its "home" and
 //! grants its locks locally, in memory. When another client wants a lock, the home hands the locks
-//! back to the file's shard. The shard grants them as long as several clients hold some.
+//! back to the file's shard. The shard grants them as long as several clients hold some. While
+//! they all want shared locks, each gets a blanket lock, and is the home of its own shared locks.
 //!
 //! Not here: the conflict rules (`pando_types`), signals and descriptors (`vfs`).
 //!
@@ -27,12 +28,14 @@ use pando_metrics::Wait;
 use pando_tasks::{Worker, WorkerGroup, WorkerKind};
 use pando_types::file_lock::{Flavour, Lock, LockChange, LockReply, LockTable, Owner, WaitGraph};
 use pando_types::limits::LOCKS_PER_FILE_MAX;
+use pando_types::request::ChangeHints;
 use pando_types::{Errno, ErrorKind, FsError, InodeId, SessionId, ShardId};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, Semaphore};
 
 use self::delayed::DelayedUnlock;
+use crate::cache::recent::Recent;
 use crate::file::Files;
 use crate::namespace::Namespace;
 
@@ -70,6 +73,8 @@ pub struct Locks {
     /// Which owners wait for which, to detect deadlocks.
     pub(crate) waits: Mutex<WaitGraph>,
     remote_waits: Semaphore,
+    /// When programs last asked for an exclusive byte range of these files.
+    written: Recent<InodeId, BootInstant>,
     workers: WorkerGroup,
 }
 
@@ -110,6 +115,8 @@ struct FileLockState {
     session: Option<SessionId>,
     /// Whether this client is the file's home and grants its locks locally.
     home: bool,
+    /// As a home it grants only shared locks of this flavour, under a blanket lock.
+    sharing: Option<Flavour>,
     used: Option<BootInstant>,
     /// Their locks are still in `table`.
     delayed: VecDeque<DelayedUnlock>,
@@ -153,7 +160,14 @@ impl FileLockState {
             let own = locks.into_iter().map(|lock| lock.of(SessionId::LEADER)).collect();
             self.table = LockTable::of(own).unwrap_or_default();
         }
-        (self.home, self.used) = (true, Some(BootInstant::now()));
+        self.home = true;
+        self.sharing = None;
+        self.used = Some(BootInstant::now());
+    }
+
+    /// Whether this client decides about such a lock.
+    fn grants(&self, wanted: &Lock) -> bool {
+        self.home && self.sharing.is_none_or(|flavour| flavour == wanted.flavour && !wanted.exclusive)
     }
 
     fn lose(&mut self) {
@@ -208,7 +222,9 @@ impl LockedFile {
         } else {
             self.mount_state.save(&mut state.lost_record, || LostLocks(self.inode, state.lost.locks().to_vec()));
         }
-        let FileLockState { session, home, .. } = *state;
+        let session = state.session;
+        // The shard tells a successor of the blanket lock.
+        let home = state.home && state.sharing.is_none();
         let locks = state.table.locks();
         if state
             .saved
@@ -251,6 +267,7 @@ impl Locks {
             shards,
             waits,
             remote_waits,
+            written: Recent::new(FILES_MAX),
         })
     }
 
@@ -294,14 +311,49 @@ impl Locks {
 
     /// Takes a lock unless another one conflicts. ENOLCK.
     pub async fn take(self: &Arc<Self>, inode: InodeId, wanted: Lock) -> Result<Locking, FsError> {
+        self.take_or_queue(inode, wanted, false).await
+    }
+
+    /// Like [`Locks::take`]. A caller that `waits` comes after earlier waiters, and keeps its place
+    /// while it alternates this with [`Locks::wait`].
+    #[doc(hidden)]
+    pub async fn take_or_queue(
+        self: &Arc<Self>,
+        inode: InodeId,
+        wanted: Lock,
+        waits: bool,
+    ) -> Result<Locking, FsError> {
         check_no_panic(self.meta.supervisor())?;
         let file = self.file(inode);
         if let Some(result) = self.take_locally(inode, &file, wanted, false) {
             return result;
         }
-        let result = self.take_at_shard(inode, &file, wanted).await;
+        let hints =
+            ChangeHints { waits_for_lock: waits, shares_locks: self.shares(inode, &wanted), ..Default::default() };
+        let result = self.take_at_shard(inode, &file, wanted, hints).await;
         self.remove_if_unused(inode, &file);
         result
+    }
+
+    /// A database takes a shared range before each exclusive one, and would hand each blanket back.
+    fn shares(&self, inode: InodeId, wanted: &Lock) -> bool {
+        if wanted.flavour == Flavour::Range && wanted.exclusive {
+            self.written.insert(inode, BootInstant::now());
+        }
+        let was_written = self.written.find(&inode).is_some_and(|at| at.elapsed() < IDLE_TIME_MAX);
+        !wanted.exclusive && (wanted.flavour == Flavour::Flock || !was_written)
+    }
+
+    /// Whether a program of this client has a lock on the file.
+    #[doc(hidden)]
+    pub fn has_any(&self, inode: InodeId) -> bool {
+        self.files.get(&inode).is_some_and(|file| file.with(|state| !state.table.is_empty()))
+    }
+
+    /// The host of the client that holds a lock, if its shard knows that.
+    #[doc(hidden)]
+    pub async fn host_of(&self, inode: InodeId, held: Lock) -> Option<String> {
+        self.meta.lock_host(inode, held.owner.session).await
     }
 
     async fn take_at_shard(
@@ -309,6 +361,7 @@ impl Locks {
         inode: InodeId,
         file: &LockedFile,
         wanted: Lock,
+        hints: ChangeHints,
     ) -> Result<Locking, FsError> {
         let _requesting = file.requesting.lock().await;
         self.send_delayed(file).await?;
@@ -317,21 +370,32 @@ impl Locks {
             if let Some(result) = self.take_locally(inode, file, wanted, anew) {
                 return result;
             }
-            if file.with(|state| state.home) {
+            if file.with(|state| state.grants(&wanted)) {
                 self.confirm(inode, file).await?;
                 continue;
+            }
+            if file.with(|state| state.home) {
+                self.return_locks(file).await?;
             }
             if file.with(|state| state.table.converts(&wanted)) {
                 self.release_at_shard(inode, file, wanted).await?;
             }
             let sent = BootInstant::now();
-            let reply = self.request_lock(inode, file, wanted).await?;
+            let reply = self.request_lock(inode, file, wanted, hints).await?;
             anew = true;
             match reply {
                 LockReply::Home { session, locks } => {
                     // Fetch other clients' writes before any local program can get a lock.
                     self.open_files.prepare_for_lock(inode).await?;
                     file.with(|state| state.begin(session, locks));
+                    self.watch_shard(self.meta.shard(inode), Some(sent));
+                }
+                LockReply::Sharing(session, flavour) => {
+                    self.open_files.prepare_for_lock(inode).await?;
+                    file.with(|state| {
+                        state.begin(session, None);
+                        state.sharing = Some(flavour);
+                    });
                     self.watch_shard(self.meta.shard(inode), Some(sent));
                 }
                 LockReply::Taken(session) => {
@@ -352,9 +416,15 @@ impl Locks {
         }
     }
 
-    async fn request_lock(&self, inode: InodeId, file: &LockedFile, wanted: Lock) -> Result<LockReply, FsError> {
+    async fn request_lock(
+        &self,
+        inode: InodeId,
+        file: &LockedFile,
+        wanted: Lock,
+        hints: ChangeHints,
+    ) -> Result<LockReply, FsError> {
         self.namespace.sync(inode).await?;
-        match self.meta.take_lock(inode, wanted).await {
+        match self.meta.with_hints(hints).take_lock(inode, wanted).await {
             Ok(reply) => Ok(reply),
             Err(error) => {
                 if error.kind != ErrorKind::User {
@@ -377,7 +447,7 @@ impl Locks {
     ) -> Option<Result<Locking, FsError>> {
         let confirmed = self.is_confirmed(inode);
         file.with(|state| {
-            if !state.home || !confirmed || state.session != self.meta.session() {
+            if !state.grants(&wanted) || !confirmed || state.session != self.meta.session() {
                 return None;
             }
             if let Err(error) = state.check_upgrade(&wanted) {
@@ -442,7 +512,7 @@ impl Locks {
         check_no_panic(self.meta.supervisor())?;
         let file = self.file(inode);
         let blocker = loop {
-            match file.with(|state| state.home.then(|| state.table.blocker(&wanted))) {
+            match file.with(|state| state.grants(&wanted).then(|| state.table.blocker(&wanted))) {
                 Some(blocker) if self.is_confirmed(inode) => break blocker,
                 Some(_) => {
                     let _requesting = file.requesting.lock().await;
@@ -463,7 +533,8 @@ impl Locks {
     pub async fn wait(&self, inode: InodeId, wanted: Lock, blocker: Lock, detect: bool) -> Result<(), FsError> {
         check_no_panic(self.meta.supervisor())?;
         let begin = |blockers| detect.then(|| WaitGuard::begin(&self.waits, wanted.owner, blockers)).transpose();
-        let known = self.files.get(&inode).map(|file| file.clone()).filter(|file| file.with(|state| state.home));
+        let known =
+            self.files.get(&inode).map(|file| file.clone()).filter(|file| file.with(|state| state.grants(&wanted)));
         if let Some(file) = known {
             let changed = file.changed.notified();
             tokio::pin!(changed);
@@ -578,6 +649,16 @@ impl Locks {
         }
         let requesting = file.requesting.lock().await;
         file.is_recalled.store(false, Ordering::Release);
+        if let Err(error) = self.return_locks(&file).await {
+            tracing::debug!(%inode, %error, "cannot hand back a file's locks");
+        }
+        drop(requesting);
+        self.remove_if_unused(inode, &file);
+    }
+
+    /// The caller holds `requesting`.
+    async fn return_locks(self: &Arc<Self>, file: &LockedFile) -> Result<(), FsError> {
+        let inode = file.inode;
         let was_home = file.with(|state| std::mem::take(&mut state.home));
         if let Err(error) = self.open_files.commit_before_unlock(inode).await {
             tracing::warn!(%inode, %error, "other clients cannot lock a file until its data is saved");
@@ -585,17 +666,17 @@ impl Locks {
                 state.home = was_home;
                 state.used = Some(BootInstant::now());
             });
-            return self.watch_shard(self.meta.shard(inode), None);
+            self.watch_shard(self.meta.shard(inode), None);
+            return Err(error);
         }
         let locks = file.with(|state| state.table.locks().to_vec());
-        match self.meta.change_lock(inode, LockChange::HandBack(locks)).await {
-            Err(error) if error.errno == Errno::ESTALE && was_home => file.with(FileLockState::lose),
-            Err(error) => tracing::debug!(%inode, %error, "cannot hand back a file's locks"),
-            Ok(_) => {}
+        let returned = self.meta.change_lock(inode, LockChange::HandBack(locks)).await;
+        let is_lost = was_home && returned.as_ref().is_err_and(|error| error.errno == Errno::ESTALE);
+        if is_lost {
+            file.with(FileLockState::lose);
         }
         file.changed.notify_waiters();
-        drop(requesting);
-        self.remove_if_unused(inode, &file);
+        if is_lost { Ok(()) } else { returned }
     }
 
     /// Hands back a shard's idle files. Returns whether any of its files remain.

@@ -37,6 +37,8 @@ pub mod user_view;
 pub use cache::local::{LocalCache, LocalCopy};
 pub use client::{CacheNeed, Client, ClientConfig, DirectorySpace, Space, Usage};
 pub use file::BUFFER_BYTES_MIN;
+#[doc(hidden)]
+pub use file::MergedPages;
 pub use file::handle::{HandleId, OpenMode, Opened, SeekTo};
 #[doc(hidden)]
 pub use file::take_over::{InheritedHandle, StoredFiles};

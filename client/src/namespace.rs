@@ -12,6 +12,7 @@ mod batches;
 pub(crate) mod delegation;
 mod lookahead;
 mod name_hints;
+mod open_files;
 mod own_changes;
 mod projects;
 mod removals;
@@ -21,22 +22,14 @@ use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use futures::future::BoxFuture;
 use pando_metaclient::change_record::ChangeRecord;
-use pando_metaclient::sent_commit::{CommitId, SentCommit};
 use pando_metaclient::{BootInstant, Meta, Moment, Renamed, Unlinked};
-use pando_tasks::Supervisor;
 use pando_types::caller::User;
-use pando_types::command::{AttrChange, CloneRange, Create, DamageChange, Rename, RenameMode, XattrMode};
-use pando_types::request::{BandwidthGrant, Content, DirectoryPage, LoggedBytes, ReadDir, TakeBandwidth};
-use pando_types::{
-    Attr, Errno, ErrorKind, Extent, FeatureLevel, FileKind, FileName, FsError, InodeId, ProjectId, SegmentId,
-    SessionId, ShardId, XattrName,
-};
+use pando_types::command::{AttrChange, CloneRange, Create, Rename, RenameMode, XattrMode};
+use pando_types::request::{ChangeHints, DirectoryPage, ReadDir};
+use pando_types::{Attr, Errno, ErrorKind, FileKind, FileName, FsError, InodeId, XattrName};
 
-use crate::file::receipt::{CommitReceipt, FileFate};
 use crate::file::{Committed, Metadata, OutgoingCommit};
-use crate::segments::metadata::SegmentMetadata;
 use delegation::{DelegatedLookup, Delegations, HeldDelegation, LocalOutcome};
 use name_hints::NameHints;
 use own_changes::OwnChanges;
@@ -95,6 +88,11 @@ impl Namespace {
     /// See [`Meta::recording`].
     pub(crate) fn recording(&self, record: Arc<ChangeRecord>) -> Namespace {
         Namespace { meta: self.meta.recording(record), shared: self.shared.clone() }
+    }
+
+    /// See [`Meta::with_hints`].
+    pub(crate) fn with_hints(&self, hints: ChangeHints) -> Namespace {
+        Namespace { meta: self.meta.with_hints(hints), shared: self.shared.clone() }
     }
 
     pub(crate) fn meta(&self) -> &Meta {
@@ -578,7 +576,7 @@ impl Namespace {
     }
 
     /// Sends a commit directly to the shard, and caches the results in the files' delegations.
-    async fn commit_at_shard(&self, OutgoingCommit { commit, object, senders }: OutgoingCommit) -> Committed {
+    async fn commit_at_shard(&self, OutgoingCommit { commit, object, guards, senders }: OutgoingCommit) -> Committed {
         let delegations: Vec<_> = commit.files.iter().map(|file| self.delegations().of(file.inode)).collect();
         let counted: Vec<_> = delegations
             .into_iter()
@@ -590,6 +588,7 @@ impl Namespace {
         let committing = senders.into_terms().map(|terms| self.meta.committing(terms));
         let meta = committing.as_ref().unwrap_or(&self.meta);
         let results = match object {
+            object if guards.iter().any(Option::is_some) => meta.commit_guarded(commit, object, guards).await?,
             Some(object) => meta.commit_logged(commit, object).await?,
             None => meta.commit(commit).await?,
         };
@@ -599,195 +598,5 @@ impl Namespace {
             }
         }
         Ok(results)
-    }
-}
-
-impl SegmentMetadata for Namespace {
-    fn supervisor(&self) -> Supervisor {
-        self.meta.supervisor().clone()
-    }
-
-    fn staging_outage(&self) -> BoxFuture<'_, ()> {
-        Box::pin(self.meta.wait_until_root_is_down())
-    }
-
-    fn stage(&self, session: SessionId, location: String, is_stored: bool) -> BoxFuture<'_, Result<(), FsError>> {
-        Box::pin(self.meta.report_staged(session, location, is_stored))
-    }
-
-    fn report_lost(&self, session: SessionId, location: String) -> BoxFuture<'_, Result<(), FsError>> {
-        Box::pin(self.meta.report_lost_staged(session, location))
-    }
-
-    fn unstored_sessions(&self) -> BoxFuture<'_, Result<Vec<SessionId>, FsError>> {
-        Box::pin(self.meta.unstored_sessions())
-    }
-
-    fn staged(&self) -> BoxFuture<'_, Result<Vec<(SessionId, String)>, FsError>> {
-        Box::pin(self.meta.staged())
-    }
-
-    fn foreign_object(&self, id: SegmentId) -> BoxFuture<'_, Result<pando_types::foreign::ForeignObject, FsError>> {
-        Box::pin(self.meta.foreign_object(id))
-    }
-}
-
-impl Metadata for Namespace {
-    fn content(&self, inode: InodeId, offset: u64) -> BoxFuture<'_, Result<Content, FsError>> {
-        Box::pin(async move {
-            let start = self.start_request();
-            self.deliver_for(&[inode]).await;
-            let content = self.meta.content(inode, offset).await?;
-            if offset == 0 {
-                self.keep_content(&content, start);
-            }
-            Ok(content)
-        })
-    }
-
-    fn content_for_open(&self, inode: InodeId) -> BoxFuture<'_, Result<Content, FsError>> {
-        Box::pin(async move {
-            if let Some(content) = self.kept_content(inode) {
-                return Ok(content);
-            }
-            if self.delegations().of(inode).is_none()
-                && let Some(content) = self.meta.copied_content(inode).await?
-            {
-                return Ok(content);
-            }
-            match self.content_ahead(inode).await {
-                Some(content) => Ok(content),
-                None => self.content(inode, 0).await,
-            }
-        })
-    }
-
-    fn commit(&self, commit: OutgoingCommit) -> BoxFuture<'_, Committed> {
-        Box::pin(self.send_commit(commit))
-    }
-
-    fn commit_fate(&self, inode: InodeId, receipt: CommitReceipt) -> BoxFuture<'_, Result<FileFate, FsError>> {
-        Box::pin(async move {
-            let _running = self.changes().of_inode(inode);
-            let fate = self.meta.commit_fate(inode, &receipt.command).await?;
-            if let Some(delegation) = self.delegations().of(inode) {
-                delegation.update_tree(|tree| tree.invalidate_attr(inode));
-            }
-            Ok(receipt.position.fate_in(fate))
-        })
-    }
-
-    fn inherit_commit(&self, id: CommitId) -> Arc<SentCommit> {
-        self.meta.inherit_commit(id)
-    }
-
-    fn session(&self) -> Option<SessionId> {
-        self.meta.session()
-    }
-
-    fn records_damage(&self) -> bool {
-        self.meta.level() >= FeatureLevel::DAMAGE
-    }
-
-    fn record_damage(&self, inode: InodeId, change: DamageChange) -> BoxFuture<'_, Result<Attr, FsError>> {
-        Box::pin(async move {
-            let _running = self.changes().of_inode(inode);
-            self.change_at_shard(inode, self.meta.record_damage(inode, change)).await
-        })
-    }
-
-    fn lose_segments(&self, segments: Vec<SegmentId>) -> BoxFuture<'_, Result<(), FsError>> {
-        Box::pin(self.meta.lose_segments(segments))
-    }
-
-    fn accept_damage(&self, inode: InodeId) -> BoxFuture<'_, Result<bool, FsError>> {
-        Box::pin(async move {
-            self.deliver_for(&[inode]).await;
-            match self.meta.accept_damage(inode).await {
-                Err(error) if error.errno == Errno::ENODATA => Ok(false),
-                accepted => accepted.map(|()| true),
-            }
-        })
-    }
-
-    fn count_damaged(&self, top: InodeId) -> BoxFuture<'_, Result<u64, FsError>> {
-        Box::pin(async move {
-            self.deliver_for(&[top]).await;
-            let mut count = 0;
-            self.meta.visit_damaged(top, |_| count += 1).await?;
-            Ok(count)
-        })
-    }
-
-    fn abandon_segments(&self, segments: Vec<SegmentId>) -> BoxFuture<'_, Result<(), FsError>> {
-        Box::pin(self.meta.abandon_segments(segments))
-    }
-
-    fn settle_removals<'a>(&'a self, hold: &'a (dyn Fn(InodeId) + Sync)) -> BoxFuture<'a, Result<(), FsError>> {
-        Box::pin(self.shared.removals.settle(&self.meta, hold))
-    }
-
-    fn takes_logged(&self) -> bool {
-        self.meta.level() >= FeatureLevel::LOGGED_SEGMENTS
-    }
-
-    fn logged_bytes(&self, inode: InodeId, part: Extent) -> BoxFuture<'_, Result<LoggedBytes, FsError>> {
-        Box::pin(self.meta.logged_bytes(inode, part))
-    }
-
-    fn live_inode(&self, inode: InodeId) -> InodeId {
-        self.meta.live_inode(inode)
-    }
-
-    fn release_orphans(&self, inodes: Vec<InodeId>) -> BoxFuture<'_, Result<(), FsError>> {
-        Box::pin(self.meta.release_orphans(inodes))
-    }
-
-    fn segment_id(&self, inode: InodeId) -> BoxFuture<'_, Result<SegmentId, FsError>> {
-        Box::pin(self.meta.segment_id(inode))
-    }
-
-    fn shard(&self, inode: InodeId) -> ShardId {
-        self.meta.shard(inode)
-    }
-
-    fn delegated_attr(&self, inode: InodeId) -> Option<Attr> {
-        self.delegations().of(inode)?.attr(inode)
-    }
-
-    fn has_projects(&self) -> bool {
-        self.meta.has_projects()
-    }
-
-    fn note_projects(&self) {
-        self.meta.note_projects();
-    }
-
-    fn project_source(&self, inode: InodeId) -> InodeId {
-        self.shared_project_source(inode)
-    }
-
-    fn project_id(&self, inode: InodeId) -> BoxFuture<'_, Result<ProjectId, FsError>> {
-        Box::pin(self.meta.project_id(inode))
-    }
-
-    fn room(&self, inode: InodeId, wanted: u64) -> BoxFuture<'_, Result<Option<u64>, FsError>> {
-        Box::pin(self.quota_room(inode, wanted))
-    }
-
-    fn take_bandwidth(&self, request: TakeBandwidth) -> BoxFuture<'_, Result<BandwidthGrant, FsError>> {
-        Box::pin(self.meta.take_bandwidth(request))
-    }
-
-    fn directory(&self, inode: InodeId) -> Option<InodeId> {
-        self.hints().parent(inode)
-    }
-
-    fn path(&self, inode: InodeId) -> String {
-        self.hints().path(inode, self.meta.root())
-    }
-
-    fn expedite(&self, inode: InodeId) -> Option<Box<dyn Send>> {
-        self.delegations().of(inode).map(|delegation| Box::new(delegation.expedite()) as Box<dyn Send>)
     }
 }

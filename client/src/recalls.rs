@@ -1,11 +1,13 @@
-//! What the client does when a shard recalls a client lease, a delegation or file locks.
+//! What the client does when a shard recalls a lease, a delegation or file locks.
 //!
 //! Not here: polling the shards (`metaclient`). Invariant: before a delegation is given back, the
 //! client tries to commit its closed files, and the front end drops the answers cached under it.
 
 use std::sync::{Arc, OnceLock, Weak};
 
+use futures::future::BoxFuture;
 use pando_metaclient::{BootInstant, RecallHandler};
+use pando_types::request::WriteRecall;
 use pando_types::{InodeId, SessionId, ShardId};
 
 use crate::file::Files;
@@ -52,6 +54,9 @@ impl ClientRecalls {
         // A failed commit is logged, and is later retried directly at the shard.
         let _ = self.files.commit_closed().await;
         self.invalidate(&[delegation.root]);
+        // The next client must find the files that are still being written.
+        self.files.lose_delegated_leases();
+        self.files.claims_answered().await;
         self.namespace.delegations().give_back(&delegation).await;
     }
 
@@ -61,7 +66,14 @@ impl ClientRecalls {
     }
 
     fn remove_ended_delegations(&self) {
-        self.namespace.delegations().remove_ended(|roots| self.invalidate(roots));
+        let mut has_ended = false;
+        self.namespace.delegations().remove_ended(|roots| {
+            has_ended |= !roots.is_empty();
+            self.invalidate(roots);
+        });
+        if has_ended {
+            self.files.lose_delegated_leases();
+        }
     }
 
     /// Drops the leases on directories whose delegations end, and the answers cached under them.
@@ -89,6 +101,9 @@ impl RecallHandler for ClientRecalls {
     fn shard_answered(&self, session: SessionId, shard: ShardId, sent: BootInstant) {
         self.namespace.delegations().confirm(session, shard, sent);
         self.locks.shard_answered(session, shard, sent);
+        if self.namespace.meta().session() == Some(session) {
+            self.files.shard_answered(session, shard);
+        }
         self.remove_ended_delegations();
         self.namespace.shrink_ahead(*self.files.pressure.borrow() != Level::Free);
         let Some(this) = self.this.upgrade() else { return };
@@ -120,11 +135,27 @@ impl RecallHandler for ClientRecalls {
         self.locks.recall(files);
     }
 
+    fn writes_recalled(&self, recalls: Vec<WriteRecall>) {
+        self.files.answer_recalls(recalls);
+    }
+
+    fn write_leases_lost(&self, is_lost: &dyn Fn(InodeId) -> bool) {
+        self.files.lose_leases(is_lost);
+    }
+
+    fn claims_answered(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.files.claims_answered())
+    }
+
     fn is_open(&self, inode: InodeId) -> bool {
         self.files.is_open(inode)
     }
 
     fn open_inodes(&self) -> Vec<InodeId> {
         self.files.open_inodes()
+    }
+
+    fn written_inodes(&self) -> Vec<InodeId> {
+        self.files.written_inodes()
     }
 }

@@ -37,6 +37,7 @@ mod hot_directories;
 pub(crate) mod intake;
 pub(crate) mod leases;
 mod load;
+mod lock_queue;
 mod open_files;
 mod read;
 mod recall_queue;
@@ -45,6 +46,7 @@ pub(crate) mod sessions;
 mod snapshot_reads;
 pub(crate) mod stalled;
 pub(crate) mod sweep;
+pub(crate) mod writers;
 
 pub(crate) use change::final_reply;
 pub(crate) use recall_queue::OpenSummary;
@@ -68,6 +70,7 @@ pub(crate) struct Leader {
     leases: Leases,
     delegation_waits: DelegationWaits,
     lock_waits: LockWaits,
+    writers: writers::Writers,
 }
 
 impl Leader {
@@ -88,6 +91,7 @@ impl Leader {
             leases: Leases::default(),
             delegation_waits: DelegationWaits::default(),
             lock_waits: LockWaits::default(),
+            writers: writers::Writers::default(),
         }
     }
 

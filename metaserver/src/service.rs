@@ -36,6 +36,7 @@ mod peer;
 mod session;
 mod status;
 mod tenant;
+mod writers;
 
 /// Answers the requests to one node. Clones share their state.
 #[derive(Default, Clone)]
@@ -124,6 +125,7 @@ impl Handler for Service {
         // An older client has no use for them.
         let leases_links = scope::may_lease_links(&message.request)
             && Some(caller.release) >= FeatureLevel::LINK_LEASES.first_release();
+        let is_live = !matches!(&message.request, Request::Read(read) if read.snapshot.is_some());
         let epoch = message.epoch;
         let result = self.dispatch_measured(&caller, message).await;
         let Some(node) = node else { return ResponseMessage::new(result) };
@@ -136,7 +138,13 @@ impl Handler for Service {
         };
         let time = if carries_time { node.cluster.clock.cluster_time() } else { None };
         let level = if cluster == node.cluster.tag { node.cluster.level.present() } else { FeatureLevel::FIRST };
-        ResponseMessage { generation: node.cluster.clock.generation(), level, leases, time, result }
+        let written_elsewhere = match &result {
+            Ok(answer) if is_live && level >= FeatureLevel::WRITE_LEASES => {
+                writers::written_elsewhere(&node, caller.session, answer)
+            }
+            _ => Vec::new(),
+        };
+        ResponseMessage { generation: node.cluster.clock.generation(), level, leases, time, result, written_elsewhere }
     }
 }
 

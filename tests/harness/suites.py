@@ -92,6 +92,7 @@ SUITES: dict[str, PythonSuite] = {
     ),
     "take-over": PythonSuite(_files("tests/e2e/take_over/test_*.py")),
     "workers": PythonSuite(_files("tests/e2e/workers/test_*.py"), in_memory=True),
+    "shared-files": PythonSuite(_files("tests/e2e/sharing/test_*.py")),
     "costs": PythonSuite(_files("tests/e2e/costs/test_*.py"), in_memory=True),
     "recovery": PythonSuite(_files("tests/e2e/recovery/test_*.py"), in_memory=True),
     "virtio": PythonSuite(("tests/integrations/virtio/test_device.py",)),

@@ -11,10 +11,12 @@ mod link;
 mod logs;
 mod machine;
 mod members;
+mod ordered_calls;
 mod private_files;
 mod publishing;
 mod publishing_races;
 mod races;
+mod ranks;
 mod registers;
 
 use std::sync::Arc;
@@ -39,10 +41,10 @@ fn scenario(name: &str) -> Scenario {
     let outages = Scenario { faults: Fault::OUTAGES.to_vec(), rounds: 5, ..Scenario::default() };
     let all = Scenario { faults: [Fault::OUTAGES, Fault::LOSSES].concat(), rounds: 8, may_lose: true, ..outages };
     match name {
-        "outages" | "races" | "publishing_races" => outages,
+        "outages" | "races" | "publishing_races" | "ordered" | "ranks" | "rendezvous" => outages,
         "hours" => Scenario { faults: vec![Fault::HoursOfSilence], rounds: 1, ..all },
         "level_3" => Scenario { level: Some(FeatureLevel(3)), ..all },
-        "all" => all,
+        "all" | "ordered_with_faults" => all,
         "other_publisher" => Scenario { faults: Fault::REPORTED.to_vec(), publishes_elsewhere: true, ..all },
         "cut_off_writer" => Scenario { publishes_elsewhere: true, forbids_async_close: true, ..all },
         "running_mounts" => Scenario { stays_mounted: true, ..all },
@@ -63,6 +65,17 @@ fn scenario(name: &str) -> Scenario {
 
 pub async fn run_scenario(name: &str, world: Arc<World>) {
     let job = Job::start(world, scenario(name)).await;
+    match name {
+        "ordered" => return ordered_calls::run_without_faults(&job).await,
+        "ordered_with_faults" => {
+            run_under_faults(&job, job.repeat(|| ordered_calls::write_in_turns(&job))).await;
+            job.unmount().await;
+            return job.check_nothing_leaks().await;
+        }
+        "ranks" => return ranks::write_own_ranges(&job).await,
+        "rendezvous" => return ranks::meet_through_a_file(&job).await,
+        _ => {}
+    }
     if name == "races" {
         return tokio::time::timeout(4 * TIMEOUT, races::run_all(&job)).await.expect("a race ends");
     }
@@ -173,6 +186,26 @@ fn commits_and_locks_stay_right_in_rare_orders_of_events() {
 #[test]
 fn good_file_is_replaced_only_by_a_whole_one_in_rare_orders_of_events() {
     run_seeds("writers/publishing_races", 2);
+}
+
+#[test]
+fn calls_of_three_machines_on_one_file_take_effect_in_their_order() {
+    run_seeds("writers/ordered", 6);
+}
+
+#[test]
+fn late_commit_fails_and_overwrites_no_later_write() {
+    run_seeds("writers/ordered_with_faults", 6);
+}
+
+#[test]
+fn thousand_ranks_of_one_file_cost_a_few_requests_each() {
+    run_seeds("writers/ranks", 1);
+}
+
+#[test]
+fn thousand_ranks_meet_through_the_locks_of_one_file() {
+    run_seeds("writers/rendezvous", 1);
 }
 
 #[test]

@@ -76,7 +76,7 @@ async fn dirty_page_written_through_an_append_handle_stays_at_its_offset() {
     assert_eq!(mount.client.read(HandleId(handle), 0, 100).await.unwrap(), "aXc");
     mount.fs.release(file, handle).await;
     assert!(!mount.client.is_open(file), "the temporary handle is closed");
-    assert_eq!(errno(mount.root.try_write(page, b"X").expect("the append handle is forgotten")), Errno::EBADF);
+    assert_eq!(errno(mount.root.write(page, b"X").await), Errno::EBADF, "the append handle is forgotten");
     mount.stop().await;
 }
 

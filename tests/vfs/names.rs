@@ -72,7 +72,7 @@ async fn rename_applies_known_flags_and_refuses_others() {
     let (a, b) = (mount.add_file("a").await, mount.add_file("b").await);
     let rename = |flags| mount.root.rename((ROOT, b"a"), (ROOT, b"b"), flags);
     let inode_of = async |name: &[u8]| mount.root.lookup(ROOT, name).await.ok().map(|entry| entry.attr.unwrap().inode);
-    for flags in [libc::RENAME_WHITEOUT, libc::RENAME_NOREPLACE | libc::RENAME_EXCHANGE] {
+    for flags in [libc::RENAME_WHITEOUT | libc::RENAME_EXCHANGE, libc::RENAME_NOREPLACE | libc::RENAME_EXCHANGE] {
         assert_eq!(errno(rename(flags).await), Errno::EINVAL);
     }
     assert_eq!(errno(rename(libc::RENAME_NOREPLACE).await), Errno::EEXIST);

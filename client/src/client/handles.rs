@@ -108,7 +108,9 @@ impl Client {
         data: &[u8],
         kill_privileges: bool,
     ) -> Result<usize, FsError> {
-        self.shared.files.write(handle, offset, data, kill_privileges).await
+        let written = self.write_unordered(handle, offset, data, kill_privileges).await?;
+        self.order_append(handle).await;
+        Ok(written)
     }
 
     /// Like [`Client::write`], but writes nothing and returns `None` if it would have to wait.

@@ -58,6 +58,8 @@ const APPEND_TIME_MAX: Duration = Duration::from_secs(2);
 /// How often a commit checks whether the append has ended.
 const APPEND_INTERVAL: Duration = Duration::from_millis(1);
 
+const OVERTAKEN: &str = "another client has changed the file while this one was cut off; that change stays";
+
 impl Files {
     /// The caller reports a failure to the shard, with [`Files::report_before_error`].
     pub(crate) async fn flush(self: &Arc<Self>, id: HandleId) -> Result<(), FsError> {
@@ -414,6 +416,12 @@ impl Files {
             // The commit stays active until the caller has retried or dropped it.
             CommitOutcome::Refused(Errno::EDQUOT) | CommitOutcome::Failed(FsError { errno: Errno::EDQUOT, .. }) => {
                 return Err(FsError::user(Errno::EDQUOT));
+            }
+            CommitOutcome::Refused(Errno::ESTALE) => {
+                let error = FsError::unavailable(OVERTAKEN);
+                file.with(|state| state.mark_lost_by(error.clone()));
+                self.failed(file, &error);
+                return Err(error);
             }
             CommitOutcome::Refused(errno) => FsError::user(errno),
             CommitOutcome::Unstored(error) => error,

@@ -61,7 +61,7 @@ async fn setup(buffer_bytes: usize) -> Setup {
 impl Setup {
     async fn create(&self, inode: u64) -> HandleId {
         let attr = self.server.create(InodeId(inode));
-        self.files.open_new(attr, READ_WRITE).await.unwrap().handle
+        self.files.open_new(attr, READ_WRITE, self.files.grant_mark()).await.unwrap().handle
     }
 
     async fn open(&self, inode: u64, mode: OpenMode) -> HandleId {

@@ -5,9 +5,11 @@
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
+use pando_metaclient::Moment;
+use pando_metaclient::meta::SharedAnswer;
 use pando_metaclient::sent_commit::{CommitId, SentCommit};
-use pando_types::command::{Commit, DamageChange, LoggedObject};
-use pando_types::request::{BandwidthGrant, Content, LoggedBytes, TakeBandwidth};
+use pando_types::command::{Commit, DamageChange, LoggedObject, WriteGuard};
+use pando_types::request::{BandwidthGrant, Content, LoggedBytes, ReturnWrites, ShareFile, TakeBandwidth};
 use pando_types::{Attr, Errno, Extent, FsError, InodeId, ProjectId, SegmentId, SessionId, ShardId};
 
 use crate::file::receipt::{CommitReceipt, CommitSenders, FileFate};
@@ -20,6 +22,8 @@ pub(crate) type Committed = Result<Vec<Result<Attr, Errno>>, FsError>;
 pub(crate) struct OutgoingCommit {
     pub(crate) commit: Commit,
     pub(crate) object: Option<LoggedObject>,
+    /// One for each file, or none at all.
+    pub(crate) guards: Vec<Option<WriteGuard>>,
     pub(crate) senders: CommitSenders,
 }
 
@@ -33,9 +37,31 @@ impl OutgoingCommit {
 pub(crate) trait Metadata: SegmentMetadata {
     /// A page of a file's content map, with the attributes of the same moment.
     fn content(&self, inode: InodeId, offset: u64) -> BoxFuture<'_, Result<Content, FsError>>;
-    /// The first page for an open. It may have been fetched earlier, under a lease.
-    fn content_for_open(&self, inode: InodeId) -> BoxFuture<'_, Result<Content, FsError>> {
-        self.content(inode, 0)
+    /// The first page for an open, if a lease covers one that was fetched earlier.
+    fn cached_content(&self, _inode: InodeId) -> BoxFuture<'_, Result<Option<Content>, FsError>> {
+        Box::pin(async { Ok(None) })
+    }
+    /// Whether the shards grant write leases. The next three calls are made only then.
+    fn has_write_leases(&self) -> bool {
+        false
+    }
+    fn share(&self, _request: ShareFile) -> BoxFuture<'_, Result<SharedAnswer, FsError>> {
+        unreachable!("there are no write leases")
+    }
+    fn return_writes(&self, _answer: ReturnWrites) -> BoxFuture<'_, Result<(), FsError>> {
+        unreachable!("there are no write leases")
+    }
+    /// Whether the inode's shard has answered a recent poll.
+    fn is_confirmed(&self, _inode: InodeId) -> bool {
+        unreachable!("there are no write leases")
+    }
+    /// Read it before a request, for [`Metadata::is_written_elsewhere`].
+    fn moment(&self) -> Moment {
+        Moment::FIRST
+    }
+    /// See [`pando_metaclient::HeldLeases::is_written_elsewhere`].
+    fn is_written_elsewhere(&self, _inode: InodeId, _since: Moment) -> bool {
+        false
     }
     /// Adds stored bytes to files of one shard. After an error, a receipt says whether the commit
     /// may be applied. EBUSY if the log does not take the object, which must then go to the store.

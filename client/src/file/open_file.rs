@@ -25,6 +25,10 @@ pub(crate) struct OpenFile {
     state: Mutex<FileState>,
     /// Held while a commit is prepared and submitted.
     pub(crate) committing: Arc<tokio::sync::Mutex<()>>,
+    /// Shared while mapped pages are merged into the file. A recall of its lease waits for that.
+    pub(crate) merging: tokio::sync::RwLock<()>,
+    /// The requests for a write lease that have no answer yet.
+    pub(crate) lease_requests: AtomicUsize,
     pub(crate) streams: Mutex<ReadStreams>,
     pub(crate) local: Mutex<Option<CachedCopy>>,
     /// Set at the first miss in the local cache.
@@ -68,12 +72,22 @@ impl Saved for SavedFencing {
     const KIND: StateKind = StateKind::Fencing;
 }
 
+/// See [`FileState::version_of_pages`].
+#[derive(Serialize, Deserialize)]
+pub(crate) struct SavedPages(pub(crate) InodeId, pub(crate) u64);
+
+impl Saved for SavedPages {
+    const KIND: StateKind = StateKind::MappedPages;
+}
+
 #[derive(Default)]
 struct FileRecord {
     record: StateRecord,
     summary: Option<UncommittedSummary>,
     fencing_record: StateRecord,
     fencing: Option<Fencing>,
+    pages_record: StateRecord,
+    version_of_pages: Option<u64>,
     /// The record no longer follows the state: the file is closed, or being handed over.
     is_final: bool,
 }
@@ -90,6 +104,8 @@ impl OpenFile {
             inode,
             state: Mutex::new(state),
             committing: Arc::default(),
+            merging: tokio::sync::RwLock::default(),
+            lease_requests: AtomicUsize::new(0),
             streams: Mutex::default(),
             local: Mutex::default(),
             admission: Mutex::default(),
@@ -123,6 +139,7 @@ impl OpenFile {
             let summary = state.uncommitted();
             let mut record = self.record.lock();
             self.save_fencing(&mut record, state.fencing_to_save());
+            self.save_pages(&mut record, state.version_of_pages());
             if summary != record.summary && !record.is_final {
                 self.save(&mut record, summary, None);
             }
@@ -138,6 +155,14 @@ impl OpenFile {
                 }
                 None => record.fencing_record.remove(),
             }
+        }
+    }
+
+    fn save_pages(&self, record: &mut FileRecord, version: Option<u64>) {
+        if std::mem::replace(&mut record.version_of_pages, version) != version
+            && let Some(version) = version
+        {
+            self.mount_state.save(&mut record.pages_record, || SavedPages(self.inode, version));
         }
     }
 

@@ -5,7 +5,7 @@
 //! Invariant: the state of a file is dropped after its last close. Only a loss outlasts it.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use ahash::RandomState;
@@ -13,7 +13,7 @@ use dashmap::{DashMap, DashSet};
 use pando_metaclient::clock::now;
 use pando_metaclient::mount_state::MountState;
 use pando_tasks::WorkerGroup;
-use pando_types::{Attr, Errno, ErrorKind, FileKind, FsError, InodeId, SessionId};
+use pando_types::{Attr, Errno, ErrorKind, FileKind, FileRange, FsError, InodeId, SessionId};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Semaphore, watch};
 
@@ -21,6 +21,7 @@ use crate::cache::local::DiskCache;
 use crate::cache::recent::Recent;
 use crate::file::commit::inline_mover::InlineMover;
 use crate::file::commit::packer::Packer;
+use crate::file::grants::{GrantMark, Grants};
 use crate::file::handle::{HandleId, OpenMode, Opened};
 use crate::file::losses::Losses;
 use crate::file::metadata::Metadata;
@@ -97,6 +98,15 @@ pub(crate) struct Files {
     pub(super) uncommitted: Arc<AtomicUsize>,
     /// When reads stopped waiting for the staged segments of each session.
     pub(super) overdue: DashMap<SessionId, Instant>,
+    pub(super) grants: Grants,
+    /// The id of the session that has the write leases.
+    pub(super) lease_session: AtomicU64,
+    /// A file may have changes that its leader does not know of.
+    pub(super) has_unclaimed: AtomicBool,
+    /// Each task that claims changes has a receiver.
+    pub(super) running_claims: watch::Sender<()>,
+    /// The bytes of all copies of mapped pages.
+    pub(super) page_copy_bytes: Arc<AtomicU64>,
 }
 
 impl Files {
@@ -104,7 +114,7 @@ impl Files {
     ///
     /// The request goes through `metadata`, which acts for the calling user.
     pub(crate) async fn open(
-        &self,
+        self: &Arc<Self>,
         metadata: &dyn Metadata,
         inode: InodeId,
         mode: OpenMode,
@@ -120,10 +130,12 @@ impl Files {
                 self.table.file(inode, || self.new_file(attr, false)).0
             }
             None => {
-                let page = metadata.content_for_open(inode).await?;
+                let opening = self.page_for_open(metadata, inode, mode).await?;
+                let page = &opening.page;
                 check_kind(page.attr.kind)?;
                 let (file, _) = self.table.file(inode, || self.new_file(page.attr.clone(), false));
-                file.insert_first_page(&page);
+                file.insert_first_page(page);
+                self.take_opening_lease(&file, &opening);
                 if self.async_close && file.query(|state| state.may_be_overtaken()) {
                     // The reader must not begin with bytes that are about to be dropped.
                     let _commit_lock = file.committing.lock().await;
@@ -160,13 +172,16 @@ impl Files {
         Ok(())
     }
 
-    /// Opens a file that was just created, and is therefore empty.
-    pub(crate) async fn open_new(&self, attr: Attr, mode: OpenMode) -> Result<Opened, FsError> {
+    /// Opens a file that was created after `mark`, and is therefore empty.
+    pub(crate) async fn open_new(&self, attr: Attr, mode: OpenMode, mark: GrantMark) -> Result<Opened, FsError> {
         check_kind(attr.kind)?;
         let inode = attr.inode;
         self.table.enter(inode).await;
         let guard = OpenGuard { files: self, inode: Some(inode) };
         let (file, _) = self.table.file(inode, || self.new_file(attr, true));
+        if mode.write {
+            self.take_new_lease(&file, mark);
+        }
         Ok(self.opened(guard, file, mode))
     }
 
@@ -179,16 +194,25 @@ impl Files {
         OpenFile::new(inode, state, self.uncommitted.clone(), self.mount_state.clone(), self.losses.clone())
     }
 
-    async fn empty(&self, file: &OpenFile, kill_privileges: bool) -> Result<(), FsError> {
-        let is_damaged = self.has_damage_beyond(file, 0).await?;
-        file.with(|state| {
-            state.truncate(0, now(), kill_privileges);
-            if is_damaged {
-                state.cut_at_end(now());
+    async fn empty(self: &Arc<Self>, file: &Arc<OpenFile>, kill_privileges: bool) -> Result<(), FsError> {
+        loop {
+            let is_damaged = self.has_damage_beyond(file, 0).await?;
+            let is_emptied = file.with(|state| {
+                if self.lacks_lease(state, FileRange::ALL) {
+                    return false;
+                }
+                state.truncate(0, now(), kill_privileges);
+                if is_damaged {
+                    state.cut_at_end(now());
+                }
+                state.touch(Instant::now());
+                true
+            });
+            if is_emptied {
+                return Ok(());
             }
-            state.touch(Instant::now());
-        });
-        Ok(())
+            Box::pin(self.acquire_range(file, FileRange::ALL)).await;
+        }
     }
 
     fn opened(&self, mut guard: OpenGuard<'_>, file: Arc<OpenFile>, mode: OpenMode) -> Opened {
@@ -196,7 +220,7 @@ impl Files {
         let inode = file.inode;
         let directory = if mode.write { self.metadata.directory(inode) } else { None };
         let (attr, version) = file.with(|state| {
-            state.may_stage |= mode.staged;
+            state.add_handle(mode);
             state.directory = directory.or(state.directory);
             (state.attr(), state.version())
         });
@@ -223,6 +247,9 @@ impl Files {
         };
         let file = handle.file.clone();
         let inode = file.inode;
+        if handle.mode.write {
+            file.with(|state| state.writers -= 1);
+        }
         let has_changes = handle.mode.write && !file.is_clean() && !file.query(FileState::is_failing);
         if has_changes && !self.table.is_orphan(inode) && !self.table.is_closing(inode) {
             // The failure is logged. There is no handle left to report it to.

@@ -92,6 +92,7 @@ impl Files {
         if !handle.mode.read {
             return Err(FsError::user(Errno::EBADF));
         }
+        self.place_appends(&handle.file, offset.saturating_add(length as u64)).await?;
         // O_DIRECT bypasses everything that was cached before the open.
         let since = handle.mode.direct.then_some(handle.opened);
         let bytes = self.read_file(&handle.file, since, offset, length.min(READ_BYTES_MAX)).await?;
@@ -137,7 +138,7 @@ impl Files {
         Ok(bytes.slice(skipped..bytes.len().min(skipped + length)))
     }
 
-    async fn read_stored(
+    pub(super) async fn read_stored(
         self: &Arc<Self>,
         file: &Arc<OpenFile>,
         since: Option<Instant>,
@@ -223,7 +224,7 @@ impl Files {
 
     /// Runs `look` on the state. Repeats it after fetching each page of the content map that it
     /// lacks.
-    async fn with_map<T>(
+    pub(super) async fn with_map<T>(
         &self,
         file: &OpenFile,
         look: impl Fn(&FileState) -> Result<T, MissingPage>,
@@ -274,6 +275,16 @@ impl Files {
             }
         }
         Ok(whole.freeze())
+    }
+
+    /// The bytes of an extent that the file may no longer have. `None` if they are gone.
+    pub(super) async fn fetch_extent(&self, file: &OpenFile, extent: Extent) -> Result<Option<Bytes>, FsError> {
+        match self.fetch(file, extent, None).await {
+            Ok(bytes) => Ok(Some(bytes)),
+            Err(ReadError::Missing(_) | ReadError::Moved) => Ok(None),
+            Err(ReadError::Unreachable(error)) => Err(error.into()),
+            Err(ReadError::Other(error)) => Err(error),
+        }
     }
 
     /// The bytes of an extent, from the chunk cache where possible.

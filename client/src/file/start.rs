@@ -105,6 +105,11 @@ impl Files {
             projects: ProjectAccounts::default(),
             uncommitted: Arc::default(),
             overdue: DashMap::new(),
+            grants: Default::default(),
+            lease_session: AtomicU64::default(),
+            has_unclaimed: Default::default(),
+            running_claims: watch::Sender::new(()),
+            page_copy_bytes: Arc::default(),
         });
         files.start_workers(buffers);
         files

@@ -12,14 +12,17 @@
 //! Invariants: a write is visible to reads at once, and a file that has lost bytes commits nothing
 //! until it is truncated to zero.
 
-mod appended;
+pub(super) mod appended;
 pub(super) mod commit;
 mod content;
 pub(super) mod dirty;
 mod early_close;
 mod failures;
 mod fence;
+mod lease;
 mod lost;
+mod mapped;
+pub(super) mod page_bases;
 pub(super) mod pending;
 pub(super) mod phase;
 pub(super) mod quota;
@@ -33,13 +36,15 @@ use std::time::Instant;
 use pando_types::command::AttrChange;
 use pando_types::limits::{BLOCK_BYTES_SMALL, SMALL_BLOCKS_UNTIL};
 use pando_types::request::Content;
-use pando_types::{Attr, Extent, InodeId, Timestamp};
+use pando_types::{Attr, Extent, FileRange, InodeId, Timestamp};
 
+use crate::file::handle::OpenMode;
 use crate::file::losses::LossEvent;
 use crate::file::state::content::{CommittedRange, ContentMap};
 use crate::file::state::dirty::{DirtyMap, PAGE_BYTES, block_of};
+use crate::file::state::page_bases::{MappedPages, PageBase};
 use crate::file::state::pending::PendingChange;
-use crate::file::state::phase::{ActiveCommit, Failures, Fencing, Setback, UnfinishedAppend};
+use crate::file::state::phase::{ActiveCommit, Failures, Fencing, Setback, UnfinishedAppend, WriteLease};
 use crate::file::state::sealed::{BlockPiece, SealedBlock, SealedMap};
 use crate::memory::budget::{Budget, MemoryGrant};
 
@@ -87,6 +92,13 @@ pub(crate) struct FileState {
     /// See [`FileState::abandon`].
     is_abandoned: bool,
     fencing: Fencing,
+    lease: WriteLease,
+    /// `None` until the kernel has got a page that a program can change.
+    mapped: Option<Box<MappedPages>>,
+    /// A handle could be mapped for writing.
+    pub(crate) is_mappable: bool,
+    /// The open handles that can write.
+    pub(crate) writers: usize,
     failures: Failures,
     sequence: u64,
     /// When the oldest and newest uncommitted changes were made.
@@ -123,6 +135,10 @@ impl FileState {
             setback: None,
             is_abandoned: false,
             fencing: Fencing::default(),
+            lease: WriteLease::default(),
+            mapped: None,
+            is_mappable: false,
+            writers: 0,
             failures: Failures::default(),
             sequence: 0,
             changed: None,
@@ -132,6 +148,12 @@ impl FileState {
             large_blocks_from: SMALL_BLOCKS_UNTIL,
             may_stage: false,
         }
+    }
+
+    pub(crate) fn add_handle(&mut self, mode: OpenMode) {
+        self.may_stage |= mode.staged;
+        self.is_mappable |= mode.read && mode.write;
+        self.writers += usize::from(mode.write);
     }
 
     /// The size including uncommitted changes.
@@ -267,6 +289,8 @@ impl FileState {
         let end = offset + data.len() as u64;
         self.dirty.write(offset, data, grant);
         self.pending.write(end, now, kill_privileges);
+        self.note_written(end, data);
+        self.change_page_base(FileRange::between(offset, end), PageBase::Current);
         self.failures.is_current = false;
         self.events.push(LossEvent::Replaced(offset..end));
     }
@@ -276,6 +300,10 @@ impl FileState {
         self.setback.take_if(|setback| size == 0 || matches!(setback, Setback::Refused(_)));
         self.version_at_close.take_if(|_| size == 0);
         self.events.push(LossEvent::Replaced(size..u64::MAX));
+        self.change_page_base(FileRange::between(size, u64::MAX), PageBase::Zeros);
+        if size == 0 {
+            self.note_emptied();
+        }
         if size == self.size() && self.touches_appended(size) {
             return self.pending.write(0, now, kill_privileges);
         }
@@ -303,6 +331,7 @@ impl FileState {
         self.dirty.remove(from, to);
         self.sealed.remove(from, to);
         self.pending.punch(from, to, now, false);
+        self.change_page_base(FileRange::between(from, to), PageBase::Zeros);
         self.events.push(LossEvent::Replaced(from..to));
     }
 

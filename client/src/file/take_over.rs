@@ -18,7 +18,7 @@ use crate::file::Files;
 use crate::file::damage::REPORT_WAIT_MAX;
 use crate::file::handle::{HandleId, OpenMode};
 use crate::file::losses::{Loss, LossEvent};
-use crate::file::open_file::{OpenFile, SavedFencing, UncommittedFile};
+use crate::file::open_file::{OpenFile, SavedFencing, SavedPages, UncommittedFile};
 use crate::file::open_handle::FileHandle;
 use crate::file::receipt::{CommitReceipt, FileFate};
 use crate::file::state::phase::Fencing;
@@ -53,6 +53,7 @@ struct InheritedFile {
     receipt: Option<CommitReceipt>,
     last_refused_handle: Option<HandleId>,
     fencing: Option<Fencing>,
+    version_of_pages: Option<u64>,
 }
 
 /// What the predecessor has left of all files.
@@ -133,18 +134,28 @@ impl Files {
         for (SavedFencing(inode, fencing), _) in self.mount_state.inherit()? {
             files.entry(inode).and_modify(|file| file.fencing = Some(fencing));
         }
+        for (SavedPages(inode, version), _) in self.mount_state.inherit()? {
+            files.entry(inode).and_modify(|file| file.version_of_pages = Some(version));
+        }
         self.inherit_orphans()?;
         Ok(InheritedFiles { files, claims })
     }
 
     /// Fetches the content maps, records the losses, and makes the handles usable.
-    pub(crate) async fn reopen(&self, InheritedFiles { files, claims }: InheritedFiles) -> Result<(), FsError> {
+    pub(crate) async fn reopen(
+        self: &Arc<Self>,
+        InheritedFiles { files, claims }: InheritedFiles,
+    ) -> Result<(), FsError> {
         let reopens = stream::iter(files).map(|(inode, file)| self.reopen_file(inode, file));
         reopens.buffer_unordered(REOPENS_PARALLEL_MAX).try_collect::<()>().await?;
         for file in self.table.all() {
             file.withdraw_stored_changes();
         }
         drop(claims);
+        if self.metadata.has_write_leases() {
+            self.table.uncommitted().iter().for_each(|file| file.with(|state| state.inherit_lease()));
+            self.start_claims(self.table.uncommitted());
+        }
         // The writers' next calls return only after this, and others may publish their files then.
         tokio::time::timeout(REPORT_WAIT_MAX, self.report_losses()).await.ok();
         Ok(())
@@ -152,8 +163,11 @@ impl Files {
 
     async fn reopen_file(&self, inode: InodeId, mut inherited: InheritedFile) -> Result<(), FsError> {
         if let Some(receipt) = inherited.receipt.clone()
-            && let FileFate::Applied(_) = self.metadata.commit_fate(inode, receipt).await?
+            && let FileFate::Applied(attr) = self.metadata.commit_fate(inode, receipt).await?
         {
+            if inherited.version_of_pages == Some(attr.version - 1) {
+                inherited.version_of_pages = Some(attr.version);
+            }
             inherited.missing.take_if(|missing| missing.receipt().is_some_and(|receipt| receipt.has_all_changes));
         }
         let page = match self.metadata.content(inode, 0).await {
@@ -180,9 +194,12 @@ impl Files {
         if let Some(fencing) = inherited.fencing {
             file.with(|state| state.inherit_fencing(fencing));
         }
+        if let Some(version) = inherited.version_of_pages {
+            file.with(|state| state.inherit_pages(version));
+        }
         for handle in &inherited.handles {
             if inherited.can_continue(handle) {
-                file.with(|state| state.may_stage |= handle.mode.staged);
+                file.with(|state| state.add_handle(handle.mode));
                 self.handles.insert(handle.id, Arc::new(FileHandle::new(handle.id, file.clone(), handle.mode)));
             } else {
                 self.break_handle(handle);

@@ -299,7 +299,7 @@ impl Metadata for FakeServer {
         })
     }
 
-    fn commit(&self, OutgoingCommit { commit, object, senders }: OutgoingCommit) -> BoxFuture<'_, Committed> {
+    fn commit(&self, OutgoingCommit { commit, object, senders, .. }: OutgoingCommit) -> BoxFuture<'_, Committed> {
         Box::pin(async move {
             if self.is_down.load(Ordering::Relaxed) {
                 return Err(FsError::unavailable("no session"));
@@ -403,7 +403,7 @@ pub(crate) fn server() -> Arc<FakeServer> {
 
 impl Files {
     /// Opens an inode through the same metadata that the background work uses.
-    pub(crate) async fn open_for_test(&self, inode: InodeId, mode: OpenMode) -> Result<Opened, FsError> {
+    pub(crate) async fn open_for_test(self: &Arc<Self>, inode: InodeId, mode: OpenMode) -> Result<Opened, FsError> {
         self.open(&*self.metadata, inode, mode).await
     }
 }

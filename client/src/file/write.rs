@@ -3,8 +3,8 @@
 //! Not here: uploading (`write/upload.rs`), committing (`commit.rs`).
 //!
 //! Invariants:
-//! - A write returns after one copy. It waits only for memory, for its project, or for the copy
-//!   of an imported file.
+//! - A write returns after one copy. It waits only for memory, for its project, for a write lease,
+//!   or for the copy of an imported file.
 //! - Memory is taken from the budget before it is used.
 
 mod copy_imported;
@@ -19,11 +19,14 @@ use std::time::{Duration, Instant};
 
 use pando_metaclient::clock::now;
 use pando_types::limits::FILE_BYTES_MAX;
-use pando_types::{Errno, FsError};
+use pando_types::request::FileIntent;
+use pando_types::{Errno, FileRange, FsError};
 
 use crate::file::Files;
 use crate::file::handle::HandleId;
 use crate::file::open_handle::FileHandle;
+use crate::file::state::FileState;
+use crate::file::state::appended::PIECE_BYTES_MIN;
 use crate::file::state::quota::exceeded;
 use crate::file::state::sealed::SealedBlock;
 use crate::memory::budget::{MemoryGrant, Purpose};
@@ -47,6 +50,7 @@ enum StepResult {
     NeedsCommit,
     /// Another handle is in the middle of appending.
     OtherAppend,
+    NeedsLease(FileIntent),
 }
 
 /// A part of a write.
@@ -57,6 +61,8 @@ struct WritePart<'a> {
     kill_privileges: bool,
     is_first: bool,
     is_last: bool,
+    /// The caller has made sure that no other client has uncommitted changes there.
+    is_ordered: bool,
 }
 
 /// Marks the end of an append of several steps, also if it fails or is cancelled.
@@ -80,7 +86,7 @@ impl Files {
         if data.len() > STEP_BYTES {
             return None;
         }
-        let part = WritePart { offset, data, kill_privileges, is_first: true, is_last: true };
+        let part = WritePart { offset, data, kill_privileges, is_first: true, is_last: true, is_ordered: false };
         let handle = match self.writable(id) {
             Ok(handle) if handle.file.is_imported.load(Ordering::Acquire) => return None,
             Ok(handle) => handle,
@@ -100,7 +106,7 @@ impl Files {
         })
     }
 
-    /// See [`crate::Client::write`].
+    /// See [`crate::Client::write_unordered`].
     pub(crate) async fn write(
         self: &Arc<Self>,
         id: HandleId,
@@ -108,6 +114,25 @@ impl Files {
         data: &[u8],
         kill_privileges: bool,
     ) -> Result<usize, FsError> {
+        let whole = WritePart { offset, data, kill_privileges, is_first: true, is_last: true, is_ordered: false };
+        self.write_in_steps(id, whole).await
+    }
+
+    /// Writes all of `data` to a range whose lease the caller keeps from being recalled.
+    pub(super) async fn write_leased(self: &Arc<Self>, id: HandleId, offset: u64, data: &[u8]) -> Result<(), FsError> {
+        let mut done = 0;
+        while done < data.len() {
+            let offset = offset + done as u64;
+            let data = &data[done..];
+            let rest =
+                WritePart { offset, data, kill_privileges: false, is_first: true, is_last: true, is_ordered: true };
+            done += self.write_in_steps(id, rest).await?;
+        }
+        Ok(())
+    }
+
+    async fn write_in_steps(self: &Arc<Self>, id: HandleId, whole: WritePart<'_>) -> Result<usize, FsError> {
+        let WritePart { offset, data, .. } = whole;
         let handle = self.writable(id)?;
         self.copy_imported(&handle.file).await?;
         self.admit(&handle, offset, data.len() as u64).await?;
@@ -117,8 +142,7 @@ impl Files {
         while done < data.len() {
             let to = data.len().min(done + STEP_BYTES);
             let (is_first, is_last) = (done == 0, to == data.len());
-            let part =
-                WritePart { offset: offset + done as u64, data: &data[done..to], kill_privileges, is_first, is_last };
+            let part = WritePart { offset: offset + done as u64, data: &data[done..to], is_first, is_last, ..whole };
             match self.write_step(&handle, part).await {
                 Ok(()) => done = to,
                 Err(error) if done == 0 => return Err(error),
@@ -128,7 +152,7 @@ impl Files {
         Ok(done)
     }
 
-    async fn write_step(self: &Arc<Self>, handle: &FileHandle, part: WritePart<'_>) -> Result<(), FsError> {
+    async fn write_step(self: &Arc<Self>, handle: &FileHandle, mut part: WritePart<'_>) -> Result<(), FsError> {
         let mut grant = MemoryGrant::none(&self.budget);
         loop {
             match self.try_step(handle, part, grant)? {
@@ -147,6 +171,10 @@ impl Files {
                 StepResult::OtherAppend => {
                     grant = MemoryGrant::none(&self.budget);
                     tokio::time::sleep(APPEND_INTERVAL).await;
+                }
+                StepResult::NeedsLease(intent) => {
+                    grant = MemoryGrant::none(&self.budget);
+                    part.is_ordered = !Box::pin(self.acquire(&handle.file, intent)).await;
                 }
             }
         }
@@ -184,6 +212,9 @@ impl Files {
             if length == 0 {
                 return Ok(StepResult::Done(Vec::new()));
             }
+            if let Some(intent) = self.missing_lease(state, handle, part) {
+                return Ok(StepResult::NeedsLease(intent));
+            }
             if !append && state.touches_appended(end) {
                 return Ok(StepResult::NeedsCommit);
             }
@@ -204,6 +235,23 @@ impl Files {
             count(&self.segments.traffic.written, data.len());
             Ok(StepResult::Done(state.seal_full(offset, end)))
         })
+    }
+
+    fn missing_lease(&self, state: &FileState, handle: &FileHandle, part: WritePart<'_>) -> Option<FileIntent> {
+        let placed = FileRange { offset: part.offset, length: part.data.len() as u64 };
+        let range = if handle.mode.append { FileRange::ALL } else { placed };
+        if part.is_ordered || !self.lacks_lease(state, range) {
+            None
+        } else if !handle.mode.append {
+            Some(state.intent_to_write(range))
+        } else if state.continues_append(handle.id, Instant::now()) {
+            // The commit for a recall waits for the rest of the write.
+            None
+        } else if part.data.len() < PIECE_BYTES_MIN && part.is_last {
+            Some(FileIntent::Append)
+        } else {
+            Some(FileIntent::Write(range))
+        }
     }
 
     fn writable(&self, id: HandleId) -> Result<Arc<FileHandle>, FsError> {

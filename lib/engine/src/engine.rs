@@ -309,6 +309,8 @@ mod fragment_test;
 #[cfg(test)]
 mod fsck_test;
 #[cfg(test)]
+mod guard_test;
+#[cfg(test)]
 mod harness_test;
 #[cfg(test)]
 mod intent_test;

@@ -172,6 +172,7 @@ impl<'v, V: View> Check<'v, V> {
             KeyKind::DeadSegment => self.dead_segment(key, value)?,
             KeyKind::OrphanIndex => self.orphan_index(key)?,
             KeyKind::FileLock => self.file_lock(InodeId(id), value)?,
+            KeyKind::WriteHistory => self.write_history(InodeId(id), value)?,
             KeyKind::State | KeyKind::Applied => {}
             KeyKind::Session => self.session(rest, value)?,
             KeyKind::OpResult => self.op_result(rest, value)?,

@@ -178,8 +178,7 @@ fn dispatch<V: View>(txn: &mut Txn<'_, V>, op: OpId, command: &Command) -> Resul
         Command::Link { inode, parent, name } => link::link(txn, *inode, *parent, name),
         Command::LinkOrphan { inode, parent, name } => link::link_orphan(txn, op.session, *inode, *parent, name),
         Command::SetAttr { inode, change, size } => setattr::setattr(txn, *inode, change, *size),
-        Command::Commit(commit) => commit::commit(txn, commit),
-        Command::CommitLogged(files, object) => logged::commit(txn, files, object, commit::commit),
+        Command::Commit(_) | Command::CommitLogged(..) | Command::CommitGuarded(..) => commit_files(txn, op, command),
         Command::Damage { inode, change } => damage::change(txn, *inode, change),
         Command::SetXattr { inode, name, value, mode } => xattr::set(txn, *inode, name, value, *mode),
         Command::RemoveXattr { inode, name } => xattr::remove(txn, *inode, name),
@@ -249,6 +248,18 @@ fn change_snapshots<V: View>(txn: &mut Txn<'_, V>, command: &Command) -> Result<
         Command::SetSnapshots(list) => snapshots::set(txn, list, &Default::default()),
         Command::EndGeneration => snapshots::end_generation(txn),
         _ => unreachable!("the command is not about snapshots"),
+    }
+}
+
+fn commit_files<V: View>(txn: &mut Txn<'_, V>, op: OpId, command: &Command) -> Result<Reply, OpError> {
+    match command {
+        Command::Commit(files) => commit::commit(txn, files),
+        Command::CommitLogged(files, object) => logged::commit(txn, files, object, commit::commit),
+        Command::CommitGuarded(files, None, guards) => commit::commit_guarded(txn, files, guards, op.session),
+        Command::CommitGuarded(files, Some(object), guards) => {
+            logged::commit(txn, files, object, |txn, files| commit::commit_guarded(txn, files, guards, op.session))
+        }
+        _ => unreachable!("the command is no commit"),
     }
 }
 

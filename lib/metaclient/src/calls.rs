@@ -12,7 +12,8 @@ use std::time::{Duration, Instant};
 use futures::future::{BoxFuture, join_all};
 use pando_types::caller::User;
 use pando_types::request::{
-    Answer, ApplyChange, Ask, CloseSession, InodeRead, JoinSession, OpenSession, Request, RequestMessage, Response,
+    Answer, ApplyChange, Ask, ChangeHints, CloseSession, InodeRead, JoinSession, OpenSession, Request, RequestMessage,
+    Response,
 };
 use pando_types::{Command, Envelope, Errno, ErrorKind, FsError, OpId, Reply, SessionId, ShardId, SlotId};
 use tokio::time::timeout_at;
@@ -44,6 +45,7 @@ pub(crate) struct Calls {
     pub(crate) commit_terms: Option<Arc<CommitTerms>>,
     /// Reads fail at once if their shard is known to be down.
     pub(crate) skips_outages: bool,
+    pub(crate) hints: ChangeHints,
 }
 
 struct NextChange {
@@ -64,7 +66,8 @@ pub(crate) fn outcome_of(answer: &Result<Response, CallFailure>) -> ChangeOutcom
 
 impl Calls {
     pub(crate) fn new(connection: Arc<ClusterConnection>, user: Option<User>) -> Calls {
-        Calls { connection, user, is_given_up: None, record: None, commit_terms: None, skips_outages: false }
+        let hints = ChangeHints::default();
+        Calls { connection, user, is_given_up: None, record: None, commit_terms: None, skips_outages: false, hints }
     }
 
     /// Sends a request to the leader of the slot's shard.
@@ -142,11 +145,8 @@ impl Calls {
         }
         let begun = Instant::now();
         let mut deadline = begun + self.connection.policy.deadline;
-        let mut message = self.message(ApplyChange::first_try(Envelope {
-            op: OpId { session: SessionId::LEADER, sequence: 0 },
-            acked: 0,
-            command,
-        }));
+        let envelope = Envelope { op: OpId { session: SessionId::LEADER, sequence: 0 }, acked: 0, command };
+        let mut message = self.message(ApplyChange { is_retry: false, envelope, hints: self.hints });
         loop {
             let NextChange { session, op, acked } = self.next_change(slot, &mut deadline).await?;
             message.session = session.id;

@@ -7,7 +7,7 @@
 //! Invariant: a lease is accepted only in a slot that the shard has recorded, whatever has become
 //! of the declarations without an answer.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,6 +26,8 @@ pub(crate) struct OwnHoldings {
     used: BTreeMap<SlotId, Instant>,
     /// When each slot last had an open file.
     open: BTreeMap<SlotId, Instant>,
+    /// The slots of the files with write leases.
+    written: BTreeSet<SlotId>,
     /// The shards that the session has joined.
     shards: BTreeMap<ShardId, ShardHoldings>,
     /// The number of the last declaration.
@@ -97,6 +99,10 @@ impl OwnHoldings {
         self.used.retain(|_, at| now < *at + IDLE_TIME);
     }
 
+    pub(crate) fn note_written(&mut self, slots: impl Iterator<Item = SlotId>) {
+        self.written = slots.collect();
+    }
+
     pub(crate) fn is_away(&self, shard: ShardId) -> bool {
         self.shards.get(&shard).is_some_and(|known| known.recorded == Some(Holdings::Away))
     }
@@ -120,7 +126,8 @@ impl OwnHoldings {
         let holdings = if shard != ShardId(0) && used.union(within(&self.open)) == SlotMask::NONE {
             Holdings::Away
         } else {
-            Holdings::Present(if wants_leases { used } else { SlotMask::NONE })
+            let written = slots.iter().flat_map(|(first, last)| self.written.range(first..=last));
+            Holdings::Present(SlotMask::of(written.copied()).union(if wants_leases { used } else { SlotMask::NONE }))
         };
         let known = self.shards.get_mut(&shard).filter(|known| known.recorded != Some(holdings))?;
         self.number += 1;
@@ -187,6 +194,15 @@ mod tests {
         tokio::time::advance(IDLE_TIME).await;
         own.note_open(std::iter::empty());
         assert_eq!(declare(&mut own), Some(Holdings::Away));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn write_lease_keeps_its_slot_declared() {
+        let mut own = using(SlotId(11));
+        tokio::time::advance(IDLE_TIME).await;
+        own.note_written([SlotId(11)].into_iter());
+        own.note_open([SlotId(11)].into_iter());
+        assert_eq!(declare(&mut own), None);
     }
 
     #[tokio::test(start_paused = true)]

@@ -8,6 +8,8 @@
 //! Invariants: a lease is invalid if its shard has not answered for [`DELEGATION_TTL_MS`]. A lease
 //! is ignored if a recall arrived while its request was in progress.
 
+mod written;
+
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
@@ -57,6 +59,7 @@ pub struct HeldLeases {
     enabled: AtomicBool,
     attachments: DashMap<ShardId, Attachment>,
     pub(crate) holdings: Mutex<OwnHoldings>,
+    written: written::WrittenFiles,
 }
 
 /// Whether a shard's leader grants leases to this client.
@@ -163,6 +166,24 @@ impl HeldLeases {
     pub(crate) fn covers(&self, directory: InodeId, shard: ShardId, since: Moment) -> bool {
         let held = self.held.get(&directory).is_some_and(|held| held.since <= since && held.renewed.elapsed() < LEASE);
         held && self.is_confirmed(shard)
+    }
+
+    /// Whether an answer about a file may lack changes that another client has not committed, if
+    /// its request was sent after `since`. No lease covers such an answer.
+    pub fn is_written_elsewhere(&self, file: InodeId, since: Moment) -> bool {
+        self.written.contains(file, since)
+    }
+
+    /// Records the files that an answer has marked. Call it before the answer is used.
+    pub(crate) fn note_written_elsewhere(&self, files: &[InodeId]) {
+        if !files.is_empty() && !self.written.add(files, self.advance()) {
+            self.remove_where(|_| true);
+        }
+    }
+
+    /// Records that nobody else wrote a file when a request of the moment `sent` was answered.
+    pub(crate) fn note_not_written_elsewhere(&self, file: InodeId, sent: Moment) {
+        self.written.remove(file, sent, || self.advance());
     }
 
     /// Whether a shard has answered a recent poll.

@@ -31,6 +31,7 @@ mod snapshot_names;
 mod snapshots;
 mod take_over;
 mod uses;
+mod writers;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -55,6 +56,8 @@ use crate::mount_state::MountState;
 use crate::retry::RetryPolicy;
 use crate::snapshot_inodes::is_snapshot_inode;
 
+#[doc(hidden)]
+pub use self::writers::SharedAnswer;
 pub use crate::reply::{Renamed, Unlinked};
 
 /// The most attempts to look up a name that other clients keep replacing.

@@ -73,6 +73,7 @@ pub enum StateKind {
     LostLocks = 27,
     Fencing = 28,
     UnansweredRemoval = 29,
+    MappedPages = 30,
 }
 
 /// The content of the records of one kind.

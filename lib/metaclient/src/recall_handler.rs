@@ -5,6 +5,8 @@
 
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
+use pando_types::request::WriteRecall;
 use pando_types::{InodeId, SessionId, ShardId};
 use parking_lot::RwLock;
 
@@ -23,10 +25,23 @@ pub trait RecallHandler: Send + Sync {
     fn delegations_recalled(self: Arc<Self>, directories: Vec<InodeId>);
     /// Starts handing back the file locks of these files.
     fn file_locks_recalled(&self, files: &[InodeId]);
+    /// Starts answering the recalls of write leases. A handler without open files has none.
+    fn writes_recalled(&self, _recalls: Vec<WriteRecall>) {}
+    /// Ends the write leases on the files that `is_lost` selects, and starts claiming their
+    /// uncommitted changes.
+    fn write_leases_lost(&self, _is_lost: &dyn Fn(InodeId) -> bool) {}
+    /// Completes when no claim is on its way.
+    fn claims_answered(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
+    }
     /// Whether this client has a file open, so that the shard must keep it without a name.
     fn is_open(&self, inode: InodeId) -> bool;
     /// All files for which [`Self::is_open`] holds.
     fn open_inodes(&self) -> Vec<InodeId>;
+    /// Those of them that have a write lease or uncommitted changes.
+    fn written_inodes(&self) -> Vec<InodeId> {
+        Vec::new()
+    }
 }
 
 /// The handler of a connection, if it has one.

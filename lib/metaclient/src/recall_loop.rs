@@ -30,6 +30,8 @@ const MARGIN: Duration = Duration::from_millis(200);
 const SEARCH_ATTEMPT: Duration = Duration::from_millis(400);
 /// The wait after a poll of a shard that does not know the session.
 const UNKNOWN_PAUSE: Duration = Duration::from_millis(500);
+/// How long an attachment waits for the claims of uncommitted changes. Others wait for it.
+const CLAIM_TIME_MAX: Duration = Duration::from_millis(500);
 
 /// Polls a shard until the session ends or the client is away, unless a loop is running already.
 pub(crate) fn start(connection: &Arc<ClusterConnection>, session: &Arc<ClientSession>, shard: ShardId) {
@@ -112,7 +114,12 @@ impl RecallLoop {
             Ok(recalled) => {
                 self.confirmed = sent;
                 self.has_leases = true;
+                let is_new = recalled.attachment != self.listener.attachment;
                 self.apply(connection, sent, recalled);
+                // The next poll lets the leader grant the ranges that no client has claimed.
+                if is_new && let Some(handler) = connection.recall_handler.current() {
+                    let _ = tokio::time::timeout(CLAIM_TIME_MAX, handler.claims_answered()).await;
+                }
                 return Ok(());
             }
             Err(error) => error,
@@ -205,6 +212,12 @@ impl RecallLoop {
         }
         if recalled.attachment != self.listener.attachment {
             self.drop_leases(connection);
+            // Write leases outlast a silence, so that programs go on writing through an outage.
+            if self.listener.attachment != 0
+                && let Some(handler) = connection.recall_handler.current()
+            {
+                handler.write_leases_lost(&|file| is_in(&self.slots, file));
+            }
             (self.listener.attachment, self.listener.dropped) = (recalled.attachment, 0);
         } else {
             connection.leases.remove(&recalled.leases);
@@ -221,6 +234,7 @@ impl RecallLoop {
         self.open.clear();
         if let Some(handler) = connection.recall_handler.current() {
             handler.shard_answered(self.session.id, self.shard, sent);
+            handler.writes_recalled(recalled.writes);
             handler.clone().delegations_recalled(recalled.delegations);
             self.open.extend(recalled.nameless.into_iter().filter(|inode| handler.is_open(*inode)));
         }
@@ -248,6 +262,9 @@ fn drop_leases_of_split_shards(connection: &ClusterConnection) {
     let void = Vec::from_iter(split.flat_map(|(_, slots)| slots.iter().copied()));
     if !void.is_empty() {
         drop_leases_where(connection, &|directory| is_in(&void, directory));
+        if let Some(handler) = connection.recall_handler.current() {
+            handler.write_leases_lost(&|file| is_in(&void, file));
+        }
     }
     *followed = present;
 }

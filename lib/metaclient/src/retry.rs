@@ -106,6 +106,7 @@ pub(crate) fn call<'a>(
             let next = match router.pool().call(&address, message, policy.attempt.min(left)).await {
                 Ok(mut answer) => {
                     observe(router, &address, &answer, sent);
+                    leases.note_written_elsewhere(&answer.written_elsewhere);
                     leases.accept_declared(&mut answer.leases, recall_count, |slot| router.shard(slot));
                     attempts.note_outage(router, slot, &message.request, &answer.result);
                     attempts.after_answer(router, slot, &address, answer.result, policy)
@@ -180,6 +181,7 @@ pub(crate) async fn across_merges<T, F: Future<Output = Result<T, FsError>>>(
 /// that come with the answer are not used.
 pub(crate) async fn call_once(
     router: &Router,
+    leases: &HeldLeases,
     address: &str,
     message: &RequestMessage,
     time_max: Duration,
@@ -188,6 +190,7 @@ pub(crate) async fn call_once(
     let sent = Instant::now();
     let answer = router.pool().call(address, message, time_max).await?;
     observe(router, address, &answer, sent);
+    leases.note_written_elsewhere(&answer.written_elsewhere);
     answer.result.inspect_err(|error| note_shut_out(router, error))
 }
 

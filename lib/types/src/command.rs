@@ -44,7 +44,7 @@ mod size;
 mod validate;
 
 pub use self::clone::{CloneFiles, CloneRange};
-pub use self::commit::{Commit, CommitContent, FileCommit, LoggedObject, NewSegment};
+pub use self::commit::{Commit, CommitContent, FileCommit, LoggedObject, NewSegment, WriteGuard};
 pub use self::create::{Create, NewNode};
 pub use self::damage::{DamageChange, DamageMark};
 pub use self::facts::{CommandFacts, HomeInodes, SentBy, Touches};
@@ -423,6 +423,9 @@ pub enum Command {
         /// At most [`crate::limits::SEGMENTS_PER_REQUEST_MAX`].
         segments: Vec<SegmentId>,
     },
+    /// A [`Command::Commit`], or with an object a [`Command::CommitLogged`], and one entry for each
+    /// of its files. A file whose guard does not hold gets ESTALE.
+    CommitGuarded(Commit, Option<LoggedObject>, Vec<Option<WriteGuard>>),
 }
 
 /// Whether the attribute of a [`Command::SetXattr`] may or must exist.

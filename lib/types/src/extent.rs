@@ -14,6 +14,20 @@ pub struct FileRange {
 }
 
 impl FileRange {
+    /// Every byte that a file can have.
+    pub const ALL: FileRange = FileRange { offset: 0, length: u64::MAX };
+    pub const EMPTY: FileRange = FileRange { offset: 0, length: 0 };
+
+    /// The range `[from, to)`.
+    pub fn between(from: u64, to: u64) -> FileRange {
+        FileRange { offset: from, length: to.saturating_sub(from) }
+    }
+
+    /// Whether both ranges have a byte in common.
+    pub fn overlaps(self, other: FileRange) -> bool {
+        self.offset.max(other.offset) < self.end().min(other.end())
+    }
+
     /// The first byte after the range.
     pub fn end(self) -> u64 {
         self.offset.saturating_add(self.length)

@@ -15,6 +15,9 @@ use crate::ids::SessionId;
 /// Linux).
 pub const LAST_BYTE: u64 = i64::MAX as u64;
 
+/// The owner of a blanket lock. The kernel's owners are hashes, so none has this id in practice.
+const BLANKET_OWNER: u64 = u64::MAX;
+
 /// The owner of a file lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Owner {
@@ -61,11 +64,23 @@ impl Lock {
         self
     }
 
+    /// The shared lock on the whole file under which this lock's client grants shared locks of the
+    /// same flavour by itself.
+    pub fn blanket(&self) -> Lock {
+        let owner = Owner { id: BLANKET_OWNER, ..self.owner };
+        Lock { owner, flavour: self.flavour, start: 0, end: LAST_BYTE, exclusive: false, pid: 0 }
+    }
+
+    pub fn is_blanket(&self) -> bool {
+        *self == self.blanket()
+    }
+
     fn overlaps(&self, other: &Lock) -> bool {
         self.flavour == other.flavour && self.start <= other.end && other.start <= self.end
     }
 
-    fn conflicts_with(&self, other: &Lock) -> bool {
+    /// Whether both locks cannot be held at once.
+    pub fn conflicts_with(&self, other: &Lock) -> bool {
         self.owner != other.owner && (self.exclusive || other.exclusive) && self.overlaps(other)
     }
 }
@@ -78,8 +93,14 @@ pub enum LockChange {
     /// Releases the owner's locks of this flavour in this range. Reply: `Done`.
     Release(Lock),
     /// The client stops managing the file's locks and passes them to the shard. Reply: `Done`.
-    /// ESTALE if the client was not the file's home; its locks are then lost.
+    /// ESTALE if the client was not the file's home and had no blanket lock; its locks are then
+    /// lost.
     HandBack(Vec<Lock>),
+    /// Like `Take`, but the client does not become the file's home, because others are waiting.
+    TakeAtShard(Lock),
+    /// Like `TakeAtShard`. If the file has only shared locks of other clients, the client gets a
+    /// [blanket lock](Lock::blanket) instead.
+    Share(Lock),
 }
 
 /// The result of a [`LockChange::Take`].
@@ -99,6 +120,9 @@ pub enum LockReply {
     Blocked(Lock),
     /// Nothing changed: this session is the file's home and must first hand it back. Not final.
     Held(SessionId),
+    /// The client has a blanket lock of this flavour, and grants such shared locks itself until it
+    /// hands them back. The requested lock is not taken yet.
+    Sharing(SessionId, Flavour),
 }
 
 /// The locks on one file.
@@ -164,6 +188,11 @@ impl LockTable {
         let any = self.0.len() < before;
         self.0.append(&mut remainders);
         any
+    }
+
+    /// The blanket lock of a session, if it has one.
+    pub fn blanket_of(&self, session: SessionId) -> Option<&Lock> {
+        self.0.iter().find(|held| held.owner.session == session && held.is_blanket())
     }
 
     /// Whether all locks belong to this session.

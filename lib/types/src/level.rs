@@ -89,6 +89,10 @@ impl FeatureLevel {
     pub const STAGING_AUDITS: FeatureLevel = FeatureLevel(4);
     /// A client hands the segments that it will not commit to the collector.
     pub const ABANDONED_SEGMENTS: FeatureLevel = FeatureLevel(4);
+    /// Clients buffer writes only under write leases, and a late commit cannot overwrite others.
+    pub const WRITE_LEASES: FeatureLevel = FeatureLevel(4);
+    /// Waiters for a file lock are queued, and several clients can grant shared locks themselves.
+    pub const LOCK_QUEUES: FeatureLevel = FeatureLevel(4);
 
     /// The oldest release that can run at this level, if this program knows the level.
     pub fn first_release(self) -> Option<Release> {

@@ -100,6 +100,11 @@ impl RangeSet {
         from >= to || self.end_of(from).is_some_and(|end| end >= to)
     }
 
+    /// Whether any byte of `[from, to)` is in the set.
+    pub fn overlaps(&self, from: u64, to: u64) -> bool {
+        from < to && self.previous_end(to).is_some_and(|end| end > from)
+    }
+
     /// All ranges, ascending.
     pub fn iter(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
         self.ranges.iter().map(|(&s, &e)| (s, e))

@@ -54,6 +54,7 @@ mod read;
 mod response;
 mod scan;
 mod status;
+mod writers;
 
 pub use access::*;
 pub use backup::*;
@@ -72,6 +73,7 @@ pub use read::*;
 pub use response::{Answer, Response};
 pub use scan::*;
 pub use status::*;
+pub use writers::*;
 
 pub use crate::status::{MountInfo, NodeStatus, Replica, Status, Totals};
 
@@ -201,6 +203,9 @@ pub struct ResponseMessage {
     /// The cluster's time, with answers that open a session or keep it alive.
     pub time: Option<Timestamp>,
     pub result: Result<Response, FsError>,
+    /// The files in the answer on which other clients have write leases. No lease covers them.
+    #[serde(with = "Since::<4>")]
+    pub written_elsewhere: Vec<InodeId>,
 }
 
 impl ResponseMessage {
@@ -212,6 +217,7 @@ impl ResponseMessage {
             leases: Vec::new(),
             time: None,
             result,
+            written_elsewhere: Vec::new(),
         }
     }
 

@@ -15,8 +15,9 @@ use super::Leader;
 
 impl Leader {
     /// Applies a client's command that touches only this shard.
-    pub async fn change(&self, envelope: Envelope) -> Result<Reply, FsError> {
+    pub async fn change(&self, mut envelope: Envelope) -> Result<Reply, FsError> {
         let mut guard = self.revoke_leases(&envelope.command, envelope.op.session).await?;
+        let _running = self.lift_guards(&mut envelope.command, envelope.op.session);
         let reply = final_reply(self.replica.proposer.propose(envelope).await?)?;
         self.complete_change(&mut guard, &reply).await;
         Ok(reply)

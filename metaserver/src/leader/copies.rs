@@ -7,7 +7,7 @@
 use pando_engine::read;
 use pando_types::limits::{COPIES_PER_READ_MAX, READS_PER_CONFIRMATION_MAX};
 use pando_types::request::{ConfirmedReads, Copies, ReadCopies, WantedCopy, WantedLeases};
-use pando_types::{Errno, FsError, InodeId};
+use pando_types::{Errno, FsError, InodeId, SessionId};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
@@ -19,6 +19,8 @@ pub(crate) struct UnconfirmedReads {
     pub waiting: Mutex<Vec<UnconfirmedRead>>,
     /// Held during a request, so that the reads that come meanwhile share the next one.
     pub asking: tokio::sync::Mutex<()>,
+    /// [`ConfirmedReads::written`] of the last answer.
+    pub written: Mutex<Vec<(InodeId, SessionId)>>,
 }
 
 pub(crate) struct UnconfirmedRead {
@@ -28,6 +30,18 @@ pub(crate) struct UnconfirmedRead {
 }
 
 impl Leader {
+    /// Like [`Leader::confirm_reads`], with the files that a follower's answers must mark.
+    pub async fn confirm_reads_of_follower(&self, reads: Vec<WantedLeases>) -> Result<ConfirmedReads, FsError> {
+        let mut confirmed = self.confirm_reads(reads).await?;
+        if confirmed.leases.iter().any(|leases| !leases.is_empty()) {
+            match self.written_files() {
+                Some(written) => confirmed.written = written,
+                None => confirmed.leases.iter_mut().for_each(Vec::clear),
+            }
+        }
+        Ok(confirmed)
+    }
+
     /// Grants the leases of reads, in their order. Fails unless this replica leads.
     pub async fn confirm_reads(&self, reads: Vec<WantedLeases>) -> Result<ConfirmedReads, FsError> {
         if reads.len() > READS_PER_CONFIRMATION_MAX || reads.iter().any(|read| read.leases.len() > COPIES_PER_READ_MAX)
@@ -42,7 +56,7 @@ impl Leader {
             leases.retain(|lease| summary.slots.has(lease.slot()) && self.grant_lease(session, *lease));
             granted.push(leases);
         }
-        Ok(ConfirmedReads { applied: self.replica.group.applied_index(), leases: granted })
+        Ok(ConfirmedReads { applied: self.replica.group.applied_index(), leases: granted, written: Vec::new() })
     }
 
     /// Reads the copies that need no lease, or have one of the sorted `leases`.

@@ -112,7 +112,26 @@ impl Leases {
 
     /// Grants or renews a lease, if possible. `is_leasable` is called only for a new lease.
     fn grant(&self, session: SessionId, directory: InodeId, now: Instant, is_leasable: impl FnOnce() -> bool) -> bool {
-        let mut stripe = self.stripe(directory);
+        self.grant_in(self.stripe(directory), session, directory, now, is_leasable)
+    }
+
+    /// A file has no quiet period: without the lease, each read would cost more than a recall.
+    fn grant_on_file(&self, session: SessionId, file: InodeId, now: Instant) -> bool {
+        let mut stripe = self.stripe(file);
+        if let Some(entry) = stripe.directories.get_mut(&file) {
+            entry.reserved = None;
+        }
+        self.grant_in(stripe, session, file, now, || true)
+    }
+
+    fn grant_in(
+        &self,
+        mut stripe: MutexGuard<'_, Stripe>,
+        session: SessionId,
+        directory: InodeId,
+        now: Instant,
+        is_leasable: impl FnOnce() -> bool,
+    ) -> bool {
         let is_full = || self.count.load(Ordering::Relaxed) >= self.count_max;
         let pause = if is_full() { SWEEP_PAUSE } else { LEASE_LIFETIME };
         if stripe.swept.is_none_or(|at| now >= at + pause) {
@@ -281,13 +300,48 @@ impl Leader {
         guard.is_in_doubt = false;
     }
 
-    /// The directories whose leases cover the attributes of `files`.
+    /// Revokes the other clients' leases that cover a file, for a client that gets a write lease.
+    pub(super) async fn revoke_for_writer(&self, file: InodeId, by: SessionId) -> ChangeGuard<'_> {
+        let mut guard = ChangeGuard {
+            leases: &self.leases,
+            directories: Vec::new(),
+            files: Vec::new(),
+            removed: None,
+            by,
+            is_in_doubt: false,
+        };
+        self.revoke_directories(&mut guard, self.covering_directories(&[file])).await;
+        guard
+    }
+
+    /// Whether another client has a lease that covers a file.
+    pub(super) fn is_cached_by_others(&self, file: InodeId, session: SessionId) -> bool {
+        self.covering_directories(&[file]).into_iter().any(|lease| self.is_leased_to_others(lease, session))
+    }
+
+    pub(super) fn is_leased_to_others(&self, lease: InodeId, session: SessionId) -> bool {
+        let now = Instant::now();
+        self.leases
+            .stripe(lease)
+            .directories
+            .get(&lease)
+            .is_some_and(|entry| entry.holders.iter().any(|(holder, lease)| *holder != session && lease.until > now))
+    }
+
+    /// Grants a lease on the content of one file, which no directory's lease covers.
+    pub(super) fn grant_file_lease(&self, client: SessionId, file: InodeId) -> bool {
+        let now = Instant::now();
+        self.clients.accepts_leases(client, now) && self.leases.grant_on_file(client, file, now)
+    }
+
+    /// The leases that cover `files`: of their directories, of their inode ranges, and their own.
     fn covering_directories(&self, files: &[InodeId]) -> Vec<InodeId> {
         if files.is_empty() {
             return Vec::new();
         }
         let view = self.replica.kv.view();
-        files.iter().flat_map(|file| read::covering_leases(&view, *file).unwrap_or_default()).flatten().collect()
+        let shared = files.iter().flat_map(|file| read::covering_leases(&view, *file).unwrap_or_default()).flatten();
+        shared.chain(files.iter().copied()).collect()
     }
 
     async fn revoke_directories(&self, guard: &mut ChangeGuard<'_>, mut directories: Vec<InodeId>) {

@@ -71,6 +71,7 @@ impl Leader {
         self.clients.renew(session);
         let mut poll = self.clients.begin_poll(session, listener, self.replica.group.term(), Instant::now());
         poll.has_recalls |= self.clients.has_lock_recalls(session);
+        poll.has_recalls |= self.note_writer_poll(session, summary.as_ref());
         let open: HashSet<InodeId> = open.iter().copied().collect();
         let closed: Vec<InodeId> = poll.orphans.iter().copied().filter(|file| !open.contains(file)).collect();
         self.open_files.report_closed(session, &closed);
@@ -90,7 +91,10 @@ impl Leader {
         // The answer renews the client's leases and delegations, so it needs a confirmed leader and
         // an open session.
         match self.replica.read(|view| is_open(view, self.replica.shard, session)).await? {
-            true => Ok(Recalled { file_locks: self.clients.take_lock_recalls(session), ..recalled }),
+            true => {
+                let file_locks = self.clients.take_lock_recalls(session);
+                Ok(Recalled { file_locks, writes: self.take_write_recalls(session), ..recalled })
+            }
             false => Err(FsError::stale(format!("session {session} has ended"))),
         }
     }

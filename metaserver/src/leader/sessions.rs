@@ -136,6 +136,7 @@ impl Leader {
 
     /// Ends a session whose client is done, or is shut out.
     pub(crate) async fn close_session(&self, session: SessionId) -> Result<Reply, FsError> {
+        self.end_write_leases(session);
         self.end_session(session, Command::CloseSession { session }).await
     }
 

@@ -156,6 +156,11 @@ impl LocalNode {
         directories.filter(grant).collect()
     }
 
+    /// This node's replica of an inode's shard, whether it leads or not.
+    pub fn replica_with(&self, inode: InodeId) -> Option<Arc<Leader>> {
+        self.running.find(self.shard_of(inode.slot()).ok()?, Arc::clone)
+    }
+
     /// Sends a request to a shard's leader on another node. A local replica supplies the hint.
     pub async fn ask_shard<R: Ask>(&self, shard: ShardId, request: R) -> Result<R::Answer, FsError> {
         if self.is_down(shard) {

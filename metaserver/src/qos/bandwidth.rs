@@ -57,8 +57,10 @@ fn ignored(project: ProjectId) -> String {
 
 /// Counts the bytes that a client's command commits, if any project has a write limit.
 pub(crate) fn count_commit(node: &LocalNode, command: &Command) {
-    if matches!(command, Command::Commit(_) | Command::CommitLogged(..) | Command::Deliver(_))
-        && node.qos.has_write_limits.load(Ordering::Relaxed)
+    if matches!(
+        command,
+        Command::Commit(_) | Command::CommitLogged(..) | Command::CommitGuarded(..) | Command::Deliver(_)
+    ) && node.qos.has_write_limits.load(Ordering::Relaxed)
     {
         node.qos.unreported.lock().add(command);
     }

@@ -114,7 +114,7 @@ fn demand_of<'a>(leader: &Leader, caller: &Caller, command: &'a Command) -> Dema
         | Command::Cancel { .. }
         | Command::ReleaseOrphans { .. } => Demand { may_wait: false, ..demand },
         // A client commits its closed files before it returns a directory.
-        Command::Commit(_) | Command::CommitLogged(..) | Command::ReserveInodes { .. } => {
+        Command::Commit(_) | Command::CommitLogged(..) | Command::CommitGuarded(..) | Command::ReserveInodes { .. } => {
             Demand { may_wait: !leader.is_returning(caller.session), ..demand }
         }
         Command::Deliver(delivery) => {

@@ -56,7 +56,9 @@ pub(crate) struct UnreportedCommits(pub HashMap<InodeId, u64>);
 impl UnreportedCommits {
     pub fn add(&mut self, command: &Command) {
         match command {
-            Command::Commit(commit) | Command::CommitLogged(commit, _) => self.add_commit(commit, None),
+            Command::Commit(commit) | Command::CommitLogged(commit, _) | Command::CommitGuarded(commit, ..) => {
+                self.add_commit(commit, None)
+            }
             Command::Deliver(delivery) => {
                 for delivered in &delivery.changes {
                     if let Some(commit) = delivered.change.commit() {

@@ -58,7 +58,9 @@ pub(super) fn size_of_command(command: &Command) -> u32 {
         Command::RecordUses { uses, .. } => each(uses.len(), CHANGE_SIZE / 2),
         Command::IndexUses { uses, .. } => each(uses.len(), CHANGE_SIZE / 2),
         Command::Purge { .. } => each(pando_types::limits::ENTRIES_PER_PURGE_MAX, CHANGE_SIZE / 2),
-        Command::Commit(commit) | Command::CommitLogged(commit, _) => each(commit.files.len(), CHANGE_SIZE / 2),
+        Command::Commit(commit) | Command::CommitLogged(commit, _) | Command::CommitGuarded(commit, ..) => {
+            each(commit.files.len(), CHANGE_SIZE / 2)
+        }
         Command::Deliver(delivery) => each(delivery.changes.len(), CHANGE_SIZE),
         Command::CloneFiles(clone) => each(clone.files.len(), CHANGE_SIZE),
         Command::Reclaim { inodes } | Command::ReleaseOrphans { inodes } => each(inodes.len(), CHANGE_SIZE / 2),
@@ -82,7 +84,9 @@ pub(super) fn size_of_entries(entries: &[LogEntry]) -> u32 {
 pub(super) fn operations_of(command: &Command) -> u32 {
     let of_change = |change: &LocalChange| change.commit().map_or(1, |commit| commit.files.len());
     let operations = match command {
-        Command::Commit(commit) | Command::CommitLogged(commit, _) => commit.files.len(),
+        Command::Commit(commit) | Command::CommitLogged(commit, _) | Command::CommitGuarded(commit, ..) => {
+            commit.files.len()
+        }
         Command::Deliver(delivery) => delivery.changes.iter().map(|delivered| of_change(&delivered.change)).sum(),
         Command::CloneFiles(clone) => clone.files.len(),
         Command::Publish(publish) => publish.files.len(),

@@ -74,6 +74,9 @@ async fn ask_leader(node: &LocalNode, local: &Leader) {
     let Some(leader) = group.leader().filter(|_| !reads.is_empty()) else { return };
     let asked = node.peers.ask(leader, ConfirmReads { shard: group.id(), reads });
     let Ok(Ok(confirmed)) = tokio::time::timeout(CONFIRM_TIME_MAX, asked).await else { return };
+    if confirmed.leases.iter().any(|leases| !leases.is_empty()) {
+        *local.unconfirmed.written.lock() = confirmed.written;
+    }
     if group.wait_applied(confirmed.applied, LAG_MAX).await {
         for (sender, leases) in senders.into_iter().zip(confirmed.leases) {
             // The read may have been cancelled.

@@ -9,16 +9,16 @@ use pando_types::file_lock::Lock;
 use pando_types::foreign::ForeignObject;
 use pando_types::limits::{ANCESTORS_PER_RENAME_MAX, SHARDS_PER_REQUEST_MAX};
 use pando_types::request::{
-    ApplyChange, ChangesPage, FileRequest, FindBlocker, FoundFiles, InodeRead, ListChanges, ListDamaged, Response,
-    Totals,
+    ApplyChange, ChangesPage, FileRequest, FindBlocker, FoundFiles, InodeRead, ListChanges, ListDamaged, ReadLockHost,
+    Response, Totals,
 };
 use pando_types::{
-    Command, Envelope, Errno, FileName, FsError, InodeId, MapEpoch, NamedSnapshot, Reply, SegmentId, SessionId,
-    ShardId, Timestamp,
+    Command, Envelope, Errno, FeatureLevel, FileName, FsError, InodeId, MapEpoch, NamedSnapshot, Reply, SegmentId,
+    SessionId, ShardId, Timestamp,
 };
 
 use super::mount_summary::record_workers;
-use super::{answer, any_replica, cache_group, logged, node_poll, read_shard, session};
+use super::{answer, any_replica, cache_group, logged, node_poll, read_shard, session, writers};
 use crate::cross_shard::removed;
 use crate::cross_shard::snapshots::at_home;
 use crate::leader::Leader;
@@ -84,6 +84,9 @@ pub(super) async fn dispatch(
         }
         FileRequest::ReportWorkers(request) => answer(request, |r| record_workers(node, caller, r)).await,
         FileRequest::ListDamaged(request) => Box::pin(answer(request, |r| list_damaged(node, caller, r))).await,
+        FileRequest::ShareFile(request) => Box::pin(answer(request, |r| writers::share(node, caller, epoch, r))).await,
+        FileRequest::ReturnWrites(request) => answer(request, |r| writers::take_return(node, caller, epoch, r)).await,
+        FileRequest::ReadLockHost(request) => Box::pin(answer(request, |r| lock_host(node, caller, epoch, r))).await,
         FileRequest::ReadRoom(request) => Box::pin(answer(request, |r| room::read(node, epoch, r))).await,
         FileRequest::FindBlocker(request) => answer(request, |r| find_blocker(node, caller, epoch, r)).await,
         FileRequest::ReadRoot(request) => answer(request, |_| std::future::ready(Ok(InodeId::ROOT))).await,
@@ -117,12 +120,15 @@ pub(super) async fn dispatch(
 
 /// Validates, routes and admits a command, then passes it to the module that runs it.
 async fn change(node: &LocalNode, caller: &Caller, epoch: MapEpoch, request: ApplyChange) -> Result<Reply, FsError> {
-    let ApplyChange { mut envelope, is_retry } = request;
+    let ApplyChange { mut envelope, is_retry, hints } = request;
     envelope.validate()?;
     let leader = node.route_all(epoch, envelope.command.facts().home.iter())?;
-    leader.clients.renew(envelope.op.session);
+    let session = envelope.op.session;
+    leader.clients.renew(session);
     // Before the turn, so that a wait holds no place in the scheduler.
     logged::admit(&leader, caller, &mut envelope.command).await;
+    let takes_leases = Some(caller.release) >= FeatureLevel::WRITE_LEASES.first_release();
+    let _running = leader.recall_for_change(&envelope.command, session, takes_leases).await?;
     let facts = envelope.command.facts();
     let may_cross = facts.may_cross;
     let turn = turn::of_change(&leader, caller, &envelope.command).await?;
@@ -150,27 +156,17 @@ async fn change(node: &LocalNode, caller: &Caller, epoch: MapEpoch, request: App
     check_rename(node, &leader, caller.session, &envelope.command).await?;
     match envelope.command {
         Command::CreateSnapshot { .. } | Command::CreateUserSnapshot { .. } => {
-            if !is_retry {
-                Box::pin(cross_shard::logged::move_everywhere(node)).await;
-            }
-            cross_shard::snapshots::create(node, &leader.replica, envelope).await
+            Box::pin(create_snapshot(node, &leader, envelope, is_retry)).await
         }
         Command::CreateSnapshotAtHome { .. } => Box::pin(at_home::create(node, &leader.replica, envelope)).await,
         Command::DeleteSnapshotAtHome { .. } => Box::pin(at_home::delete(node, &leader.replica, envelope)).await,
         Command::DeleteSnapshot { directory, .. } => {
-            cross_shard::snapshots::adopt_changes(node, &leader.replica, &[directory]).await?;
-            let reply = Box::pin(charge::run(node, &leader, envelope, may_cross)).await?;
-            if reply == Reply::Done {
-                Box::pin(cross_shard::snapshots::announce_deletion(node, &leader.replica)).await;
-            }
-            // Also after ENOENT, which an earlier try may have caused.
-            Box::pin(cross_shard::snapshots::send_deletions(node, &leader.replica, directory)).await?;
-            Ok(reply)
+            Box::pin(delete_snapshot(node, &leader, envelope, directory)).await
         }
         Command::Adopt { directory } if !is_retry && leader.is_changed_by_others(directory, envelope.op.session) => {
             Ok(Reply::Refused(Errno::EBUSY))
         }
-        Command::Lock { .. } => leader.change_file_locks(envelope, is_retry).await,
+        Command::Lock { .. } => Box::pin(leader.change_file_locks(envelope, is_retry, hints)).await,
         Command::Damage { .. } | Command::ReportStaged { .. } | Command::LoseSegments { .. } => {
             Box::pin(report_loss(node, &leader, envelope)).await
         }
@@ -182,8 +178,44 @@ async fn change(node: &LocalNode, caller: &Caller, epoch: MapEpoch, request: App
             }
             Ok(reply)
         }
-        _ => charge::run(node, &leader, envelope, may_cross).await,
+        ref command => {
+            let opens = hints.opens_for_writing && matches!(command, Command::Create(_));
+            let reply = charge::run(node, &leader, envelope, may_cross).await?;
+            if opens && let Reply::Inode(attr) = &reply {
+                leader.lease_new_file(attr.inode, session);
+            }
+            Ok(reply)
+        }
     }
+}
+
+async fn create_snapshot(
+    node: &LocalNode,
+    leader: &Leader,
+    envelope: Envelope,
+    is_retry: bool,
+) -> Result<Reply, FsError> {
+    if !is_retry {
+        Box::pin(cross_shard::logged::move_everywhere(node)).await;
+    }
+    cross_shard::snapshots::create(node, &leader.replica, envelope).await
+}
+
+async fn delete_snapshot(
+    node: &LocalNode,
+    leader: &Leader,
+    envelope: Envelope,
+    directory: InodeId,
+) -> Result<Reply, FsError> {
+    cross_shard::snapshots::adopt_changes(node, &leader.replica, &[directory]).await?;
+    let may_cross = envelope.command.facts().may_cross;
+    let reply = Box::pin(charge::run(node, leader, envelope, may_cross)).await?;
+    if reply == Reply::Done {
+        Box::pin(cross_shard::snapshots::announce_deletion(node, &leader.replica)).await;
+    }
+    // Also after ENOENT, which an earlier try may have caused.
+    Box::pin(cross_shard::snapshots::send_deletions(node, &leader.replica, directory)).await?;
+    Ok(reply)
 }
 
 /// Does what the engine cannot do alone before a rename: asks other shards, and the store.
@@ -248,6 +280,17 @@ async fn find_blocker(
     let leader = node.route(epoch, inode)?;
     turn::before_lock_search(&leader, caller, inode).await?;
     leader.find_blocker(inode, wanted.of(caller.session), wait, detect).await
+}
+
+async fn lock_host(
+    node: &LocalNode,
+    caller: &Caller,
+    epoch: MapEpoch,
+    request: ReadLockHost,
+) -> Result<Vec<u8>, FsError> {
+    let leader = node.route(epoch, request.inode)?;
+    turn::before_lock_search(&leader, caller, request.inode).await?;
+    Ok(leader.lock_host(request.inode, request.holder).await?.unwrap_or_default().into_bytes())
 }
 
 async fn foreign_object(node: &LocalNode, epoch: MapEpoch, segment: SegmentId) -> Result<ForeignObject, FsError> {

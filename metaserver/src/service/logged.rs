@@ -23,7 +23,7 @@ pub(super) async fn admit(leader: &Leader, caller: &Caller, command: &mut Comman
         None => *object = LoggedObject::default(),
     };
     match command {
-        Command::CommitLogged(_, object) => admit(object),
+        Command::CommitLogged(_, object) | Command::CommitGuarded(_, Some(object), _) => admit(object),
         Command::Deliver(delivery) => {
             for delivered in &mut delivery.changes {
                 if let LocalChange::CommitLogged(_, object) = &mut delivered.change {

@@ -15,7 +15,7 @@ use pando_types::project::{ProjectReport, TenantName};
 use pando_types::report::{ClusterReport, FullReport, RootFigures, ShardFigures};
 use pando_types::request::{
     Answer, ApplyChange, CopyPart, FileRequest, FoundFiles, InodeRead, InodeRef, InodeVersion, ListDamaged, Query,
-    Request, Response, StatusRequest, Totals, WantedCopy, WantedLeases,
+    ReadLockHost, Request, Response, StatusRequest, Totals, WantedCopy, WantedLeases,
 };
 use pando_types::{Errno, ErrorKind, FsError, InodeId, MapEpoch, ProjectId, SessionId, ShardId};
 
@@ -139,8 +139,8 @@ impl Confined<'_> {
             FileRequest::ReadApplied(_) | FileRequest::ScanNames(_) | FileRequest::SumInodes(_) => {}
             // Each tenant has its own groups.
             FileRequest::PollCacheGroup(_) => {}
-            // It counts for the caller's session, which is checked.
-            FileRequest::SendMountSummary(_) | FileRequest::ReportWorkers(_) => {}
+            // These count for the caller's session, which is checked.
+            FileRequest::SendMountSummary(_) | FileRequest::ReportWorkers(_) | FileRequest::ReturnWrites(_) => {}
             FileRequest::JoinSession(join) => self.check_session(join.session)?,
             FileRequest::KeepAlive(keep) => self.check_session(keep.session)?,
             FileRequest::DeclareHoldings(declare) => self.check_session(declare.session)?,
@@ -149,6 +149,8 @@ impl Confined<'_> {
             FileRequest::CloseSession(close) if tenant.has_session(close.session) => {}
             FileRequest::CloseSession(_) => return Ok(Response::Done),
             FileRequest::FindBlocker(find) => find.inode = self.confine_inode(find.inode).await?,
+            FileRequest::ShareFile(share) => share.inode = self.confine_inode(share.inode).await?,
+            FileRequest::ReadLockHost(read) => return self.lock_host(read.clone()).boxed().await,
             FileRequest::ListDamaged(list) => return self.list_damaged(*list).boxed().await,
             FileRequest::ReadRoom(read) => read.inode = self.confine_inode(read.inode).await?,
             FileRequest::TakeBandwidth(take) => take.project = self.confine_project(take.project).await?,
@@ -197,6 +199,14 @@ impl Confined<'_> {
 
     async fn list_snapshots(&self, request: FileRequest) -> Result<Response, FsError> {
         Ok(self.tenant.retain_snapshots(self.node, self.run(request).await?).await?.into_response())
+    }
+
+    /// The host of somebody else stays unknown, even if it locks a file of the tenant.
+    async fn lock_host(&self, mut request: ReadLockHost) -> Result<Response, FsError> {
+        request.inode = self.confine_inode(request.inode).await?;
+        let is_own = self.tenant.has_session(request.holder);
+        let host: Vec<u8> = if is_own { self.run(FileRequest::ReadLockHost(request)).await? } else { Vec::new() };
+        Ok(host.into_response())
     }
 
     async fn list_damaged(&self, mut request: ListDamaged) -> Result<Response, FsError> {

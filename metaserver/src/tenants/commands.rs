@@ -115,7 +115,7 @@ fn each_inode(command: &mut Command, visit: &mut impl FnMut(&mut InodeId, Option
             visit(inode, None);
             visit(parent, None);
         }
-        Commit(all) | CommitLogged(all, _) => all.files.iter_mut().for_each(|file| visit(&mut file.inode, None)),
+        Commit(all) | CommitLogged(all, _) | CommitGuarded(all, ..) => all.files.iter_mut().for_each(|file| visit(&mut file.inode, None)),
         Deliver(delivery) => each_delivered(delivery, &mut |inode| visit(inode, None)),
         CloneRange(range) => [&mut range.from, &mut range.to].into_iter().for_each(|inode| visit(inode, None)),
         ClonePast { generation, range } => {

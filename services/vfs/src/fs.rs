@@ -33,6 +33,7 @@ use crate::pando_attributes::MountRestarts;
 
 mod attributes;
 mod files;
+mod fresh_reads;
 mod locks;
 mod names;
 mod ownership;
@@ -46,11 +47,13 @@ mod repeats;
 mod request;
 mod serve;
 mod setgid;
+mod shared_memory;
 mod snapshot_access;
 mod socket_ticket;
 mod squash;
 mod take_over;
 mod ttl;
+mod whiteout;
 mod write_through;
 mod xattr;
 
@@ -88,6 +91,7 @@ pub struct Vfs {
     appending: DashSet<HandleId, RandomState>,
     executing_files: ExecutingFiles,
     ledger: LockLedger,
+    refused_writers: shared_memory::RefusedWriters,
     interrupts: Interrupts,
     abandoned: serve::AbandonedRequests,
     /// When a query about the root last timed out.
@@ -121,6 +125,7 @@ impl Vfs {
             appending: DashSet::default(),
             executing_files: ExecutingFiles::default(),
             ledger: LockLedger::new(state),
+            refused_writers: shared_memory::RefusedWriters::default(),
             interrupts: Interrupts::default(),
             abandoned: serve::AbandonedRequests::default(),
             root_timed_out: Mutex::default(),

@@ -20,13 +20,6 @@ pub(crate) const ROOT_STAT_AGAIN_TIME_MAX: Duration = Duration::from_millis(250)
 /// How long `statfs` waits if the client has no earlier figures to fall back on.
 pub(crate) const STATFS_TIME_MAX: Duration = Duration::from_secs(8);
 
-/// After this many equal answers in a row, a file without a lease counts as a read stream.
-pub(crate) const STREAM_ANSWERS_MIN: u32 = 16;
-/// How long a read stream continues without asking a server: ten requests a second.
-pub(crate) const STREAM_ATTR_AGE_MAX: Duration = Duration::from_millis(100);
-/// A longer pause ends a stream.
-pub(crate) const STREAM_PAUSE_MAX: Duration = Duration::from_secs(1);
-
 /// The maximum age of cached attributes of a fragmented directory, which has no lease.
 pub(crate) const DIRECTORY_ATTR_AGE_MAX: Duration = Duration::from_secs(1);
 /// How often a write checks whether the thread that drops pages is blocked on a page's lock, which

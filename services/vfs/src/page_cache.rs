@@ -30,21 +30,14 @@ pub(crate) struct PageCache {
     inodes: DashMap<u64, InodeId, RandomState>,
 }
 
-/// Consecutive server answers that showed an open file unchanged and gave no lease.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct ReadStream {
-    pub(crate) version: u64,
-    pub(crate) answers: u32,
-    pub(crate) asked: Instant,
-}
-
 /// The record of one file.
 #[derive(Default)]
 pub(crate) struct CachedFile {
     pub(crate) handles: BTreeSet<u64>,
     /// The handles that write through pages.
     pub(crate) cached_writers: BTreeSet<u64>,
-    pub(crate) stream: Option<ReadStream>,
+    /// The client has had all of other mounts' writes at some time after this moment.
+    pub(crate) refreshed: Moment,
     /// False while the file is read with direct I/O only.
     pub(crate) has_pages: bool,
     /// From this offset on, cached pages may hold zeros that are not the file's.

@@ -101,9 +101,10 @@ fn append_after_remote_truncate_goes_to_the_new_end() {
     for length in [100, 100_000] {
         fs::write(&paths[0], vec![b'.'; length]).unwrap();
         let (mut appending, placing) = (open(&paths[0]), OpenOptions::new().write(true).open(&paths[1]).unwrap());
-        appending.write_all(b"one").unwrap();
+        appending.write_all(b"cut off").unwrap();
         std::os::unix::fs::FileExt::write_all_at(&placing, b"X", 50).unwrap();
         placing.set_len(60).unwrap();
+        appending.write_all(b"one").unwrap();
         sys::close(placing).unwrap();
         sys::close(appending).unwrap();
         let mut expected = vec![b'.'; 60];

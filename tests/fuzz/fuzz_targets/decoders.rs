@@ -185,6 +185,10 @@ fn value(kind: KeyKind, bytes: &[u8]) {
         KeyKind::Intent => round_trip!(bytes, intent::decode, |locks: &Vec<_>| intent::encode(locks)),
         KeyKind::Decided => round_trip!(bytes, intent::decode_decided, intent::encode_decided),
         KeyKind::FileLock => round_trip!(bytes, FileLocks::decode, FileLocks::encode),
+        KeyKind::WriteHistory => {
+            use pando_engine::keys::write_history::WriteHistory;
+            round_trip!(bytes, WriteHistory::decode, WriteHistory::encode)
+        }
         KeyKind::Moving => round_trip!(bytes, moving::decode, moving::encode),
         KeyKind::Staged => round_trip!(bytes, staged::decode, |place: &String| staged::encode(place)),
         KeyKind::Snapshots => round_trip!(bytes, snapshots::decode, snapshots::encode),

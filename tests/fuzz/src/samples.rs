@@ -99,6 +99,11 @@ pub fn commands() -> Vec<Command> {
         Command::Commit(commit(CommitContent::Extents(extents(1)), Some(1))),
         Command::Commit(commit(CommitContent::Appended { extents: extents(2), from: 10, length: 90 }, Some(2))),
         Command::Commit(commit(CommitContent::AppendedInline(b"more".to_vec()), None)),
+        Command::CommitGuarded(
+            commit(CommitContent::Extents(extents(3)), Some(3)),
+            None,
+            vec![Some(pando_types::command::WriteGuard { since: Some(1), is_shared: true })],
+        ),
         Command::CommitLogged(
             commit(CommitContent::Extents(extents(LOGGED_SEQUENCE)), Some(LOGGED_SEQUENCE)),
             LoggedObject(vec![7; 120]),

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use pando_client::{Client, HandleId, InheritedHandle, Locking, OpenMode};
 use pando_types::file_lock::{Flavour, LAST_BYTE, Lock, Owner};
-use pando_types::{FsError, InodeId, SessionId};
+use pando_types::{FileRange, FsError, InodeId, SessionId};
 use tokio::time::{Instant, sleep};
 
 use super::machine::{Machine, crashed};
@@ -64,6 +64,24 @@ impl SimFile<'_> {
         self.call("read", move |client, handle| async move { client.read(handle, offset, length).await }).await
     }
 
+    /// As a mount, which makes the writes of others visible first.
+    pub async fn read_fresh(&self, offset: u64, length: usize) -> Result<Bytes, FsError> {
+        self.call("fresh read", move |client, handle| async move {
+            let range = FileRange { offset, length: length as u64 };
+            if !client.is_current(handle, range, Default::default())? {
+                client.refresh_range(handle, range).await?;
+            }
+            client.read(handle, offset, length).await
+        })
+        .await
+    }
+
+    /// The size that `fstat` shows.
+    pub async fn stat(&self) -> Result<u64, FsError> {
+        let inode = self.inode;
+        self.call("stat", move |client, _| async move { Ok(client.getattr(inode).await?.size) }).await
+    }
+
     pub async fn size(&self) -> Result<u64, FsError> {
         self.call("size", |client, handle| async move { Ok(client.handle_attr(handle)?.size) }).await
     }
@@ -100,6 +118,19 @@ impl SimFile<'_> {
         let lock = self.flock();
         let locking = self.call("lock", move |client, _| async move { client.locks().take(inode, lock).await }).await?;
         Ok(matches!(locking, Locking::Held { .. }))
+    }
+
+    /// As `flock` without `LOCK_NB`.
+    pub async fn lock(&self, exclusive: bool) -> Result<(), FsError> {
+        let inode = self.inode;
+        let lock = Lock { exclusive, ..self.flock() };
+        self.call("wait for a lock", move |client, _| async move {
+            while let Locking::Blocked(blocker) = client.locks().take_or_queue(inode, lock, true).await? {
+                client.locks().wait(inode, lock, blocker, false).await?;
+            }
+            Ok(())
+        })
+        .await
     }
 
     pub async fn unlock(&self) {

@@ -1,12 +1,13 @@
 //! The connection of one machine to all servers, which can fail at the moment of a commit.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use pando_metaserver::Transport;
 use pando_rpc::RpcError;
-use pando_types::request::{RequestMessage, ResponseMessage};
+use pando_types::request::{FileRequest, Request, RequestMessage, ResponseMessage};
 use pando_types::{Command, FeatureLevel, InodeId};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -33,6 +34,8 @@ pub struct Link {
     state: watch::Sender<LinkState>,
     /// Notified a moment before a commit leaves.
     pub commit_leaves: Notify,
+    /// Without those that only keep the session and its leases.
+    pub requests: AtomicU64,
 }
 
 impl Link {
@@ -43,6 +46,7 @@ impl Link {
             transport: world.net.transport(address, watch::channel(true).1),
             state: watch::Sender::new(LinkState::Up),
             commit_leaves: Notify::new(),
+            requests: AtomicU64::new(0),
         })
     }
 
@@ -68,7 +72,7 @@ impl Link {
 
 fn has_commit(command: &Command) -> bool {
     match command {
-        Command::Commit(_) | Command::CommitLogged(..) => true,
+        Command::Commit(_) | Command::CommitLogged(..) | Command::CommitGuarded(..) => true,
         Command::Deliver(delivery) => delivery.changes.iter().any(|delivered| delivered.change.commit().is_some()),
         _ => false,
     }
@@ -83,6 +87,11 @@ impl Transport for Link {
     ) -> BoxFuture<'a, Result<ResponseMessage, RpcError>> {
         Box::pin(async move {
             let deadline = Instant::now() + timeout;
+            let is_poll = matches!(
+                request.request,
+                Request::File(FileRequest::PollNode(_) | FileRequest::PollRecalls(_) | FileRequest::KeepAlive(_))
+            );
+            self.requests.fetch_add(u64::from(!is_poll), Ordering::Relaxed);
             let change = request.request.envelope();
             if change.is_some_and(|envelope| has_commit(&envelope.command)) {
                 self.commit_leaves.notify_waiters();

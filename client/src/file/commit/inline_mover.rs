@@ -167,7 +167,7 @@ fn prepare_move(inode: InodeId, file: InlineFile) -> PreparedCommit {
         moved: true,
     };
     let piece = BlockPiece { offset: 0, length: size, block: block.clone(), at: 0 };
-    PreparedCommit { commit, pieces: vec![piece], blocks: vec![block], fence: None }
+    PreparedCommit { commit, pieces: vec![piece], blocks: vec![block], fence: None, guard: None }
 }
 
 async fn run(worker: Worker, mover: Arc<InlineMover>) {

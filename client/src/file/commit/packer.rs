@@ -273,6 +273,7 @@ impl Packer {
         let mut commit = Commit { files: Vec::with_capacity(stored.len()), segments: Vec::new() };
         let mut sent = Vec::with_capacity(stored.len());
         let mut senders = CommitSenders::default();
+        let mut guards = Vec::with_capacity(stored.len());
         for (mut item, packed) in stored {
             match fill_in_extents(&mut item.prepared, &packed) {
                 Some(segments) => {
@@ -280,6 +281,7 @@ impl Packer {
                         senders.add_file(sent.len(), sender.clone());
                     }
                     commit.files.push(item.prepared.commit.clone());
+                    guards.push(item.prepared.guard);
                     commit.segments.extend(segments);
                     sent.push((item, packed));
                 }
@@ -293,7 +295,7 @@ impl Packer {
         if sent.is_empty() {
             return Vec::new();
         }
-        match self.metadata.commit(OutgoingCommit { commit, object, senders }).await {
+        match self.metadata.commit(OutgoingCommit { commit, object, guards, senders }).await {
             Err(error) if is_logged && error == FsError::user(Errno::EBUSY) => return sent,
             Ok(results) if results.len() == sent.len() => {
                 let own =

@@ -12,17 +12,18 @@
 use std::time::{Duration, Instant};
 
 use pando_types::command::CommitContent;
-use pando_types::{Attr, Timestamp};
+use pando_types::{Attr, FileRange, Timestamp};
 
 use crate::file::handle::HandleId;
 use crate::file::state::FileState;
+use crate::file::state::page_bases::PageBase;
 use crate::file::state::pending::PendingChange;
 use crate::file::state::phase::UnfinishedAppend;
 use crate::memory::budget::MemoryGrant;
 
 /// The kernel splits a large write into pieces of 1 MiB, or up to a page less if the program's
 /// buffer is not aligned.
-const PIECE_BYTES_MIN: usize = (1 << 20) - 4096;
+pub(crate) const PIECE_BYTES_MIN: usize = (1 << 20) - 4096;
 /// A write counts as complete after this long without a next piece. A piece normally follows within
 /// microseconds, and on a very busy machine within tens of milliseconds.
 const PIECE_TIME_MAX: Duration = Duration::from_millis(50);
@@ -32,6 +33,8 @@ impl FileState {
     pub(crate) fn append(&mut self, data: &[u8], grant: MemoryGrant, now: Timestamp, kill_privileges: bool) {
         self.dirty.write(self.size(), data, grant);
         self.pending.append(data.len() as u64, now, kill_privileges);
+        self.note_written(self.size(), data);
+        self.change_page_base(FileRange::between(self.size() - data.len() as u64, self.size()), PageBase::Current);
         self.failures.is_current = false;
     }
 
@@ -61,6 +64,11 @@ impl FileState {
     /// Whether a commit would tear a write that appends.
     pub(crate) fn is_being_appended(&self, now: Instant) -> bool {
         self.unfinished.as_ref().is_some_and(|write| write.until.is_none_or(|until| now < until))
+    }
+
+    /// Whether the next bytes of this handle may belong to its last write.
+    pub(crate) fn continues_append(&self, handle: HandleId, now: Instant) -> bool {
+        self.unfinished.as_ref().is_some_and(|write| write.handle == handle) && self.is_being_appended(now)
     }
 
     /// Whether another handle is in the middle of appending.

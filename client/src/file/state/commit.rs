@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use pando_types::attr::FIRST_VERSION;
-use pando_types::command::{CommitContent, FileCommit};
+use pando_types::command::{CommitContent, FileCommit, WriteGuard};
 use pando_types::damage::LOST_RANGES_MAX;
 use pando_types::limits::{EXTENTS_PER_COMMIT_MAX, PACKED_FILE_BYTES_MAX};
 use pando_types::{Attr, FileRange, FsError, SessionId};
@@ -47,6 +47,7 @@ pub(crate) struct PreparedCommit {
     pub(crate) blocks: Vec<Arc<SealedBlock>>,
     /// See [`FileState::fence`].
     pub(crate) fence: Option<SessionId>,
+    pub(crate) guard: Option<WriteGuard>,
 }
 
 /// The next step of a commit.
@@ -109,7 +110,7 @@ impl FileState {
         let size = self.size();
         let (appended, cut) = (self.pending.appended > 0, self.pending.cut == Some(0));
         let is_placed = !appended || cut || self.pending.only_appends();
-        if size > bytes_max as u64 || self.active.is_some() || !is_placed {
+        if size > bytes_max as u64 || self.active.is_some() || !is_placed || !self.may_commit_inline() {
             return None;
         }
         let mut bytes = Vec::with_capacity(size as usize);
@@ -131,7 +132,7 @@ impl FileState {
     /// Whether an inline commit needs committed bytes that must be fetched first.
     pub(crate) fn inline_lacks_base(&self, bytes_max: usize) -> bool {
         let size = self.size();
-        if size > bytes_max as u64 || !self.pending.content || self.active.is_some() {
+        if size > bytes_max as u64 || !self.pending.content || self.active.is_some() || !self.may_commit_inline() {
             return false;
         }
         let mut at = 0;
@@ -180,8 +181,9 @@ impl FileState {
         pending.content |= !pieces.is_empty();
         let mut commit = self.file_commit(&pending, inline);
         commit.base = self.required_version(&pending).or(commit.base);
+        let guard = self.guard_of(&pending);
         self.active = Some(ActiveCommit { pending, sequence, phase: CommitPhase::Prepared });
-        Some(PreparedCommit { commit, pieces, blocks, fence: self.fence() })
+        Some(PreparedCommit { commit, pieces, blocks, fence: self.fence(), guard })
     }
 
     /// The sequence number of the last block that fits into the commit. The first block always
@@ -217,9 +219,9 @@ impl FileState {
                 let content = CommitContent::Inline(bytes);
                 // After a truncation to zero, the commit does not depend on the old content.
                 let base = (pending.cut != Some(0)).then_some(self.attr.version);
-                // The content repeats old bytes, so only these ranges may end the file's damage.
+                // The content repeats old bytes, so only these ranges count as written.
                 let mut punch = Vec::new();
-                if base > Some(FIRST_VERSION) {
+                if base > Some(FIRST_VERSION) || base.is_some() && self.is_shared() {
                     let mut replaced = self.written_ranges();
                     replaced.merge(&pending.punched);
                     punch.extend(replaced.iter().take(LOST_RANGES_MAX).map(range));
@@ -293,11 +295,14 @@ impl FileState {
         } else if !seen_already {
             self.content.forget(attr.version);
         }
+        let version = attr.version;
         self.finish(&active, attr);
+        self.commit_page_bases(version, content);
     }
 
     fn finish(&mut self, active: &ActiveCommit, attr: Attr) {
         self.sealed.remove_blocks(active.sequence);
+        self.advance_base_by_commit(attr.version);
         self.set_committed(&active.pending, attr);
         self.events.push(LossEvent::Committed { is_clean: self.is_clean() });
         self.end_failures();

@@ -14,7 +14,12 @@ use crate::file::state::phase::Setback;
 impl FileState {
     /// Drops all uncommitted changes, and refuses new ones until the file is truncated to zero.
     pub(crate) fn mark_lost(&mut self) {
-        self.discard(losses::lost_bytes());
+        self.mark_lost_by(losses::lost_bytes());
+    }
+
+    /// The same, with the error that the calls get.
+    pub(crate) fn mark_lost_by(&mut self, error: FsError) {
+        self.discard(error);
         self.setback = Some(Setback::Lost);
     }
 
@@ -81,7 +86,7 @@ impl FileState {
         ranges
     }
 
-    fn unsaved_ranges(&self) -> RangeSet {
+    pub(super) fn unsaved_ranges(&self) -> RangeSet {
         let mut ranges = self.written_ranges();
         for pending in self.all_pending() {
             // Without its truncation or its hole, the file shows old bytes there.

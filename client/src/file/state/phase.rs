@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use pando_types::{FsError, SessionId};
+use pando_types::{FsError, RangeSet, SessionId};
 use serde::{Deserialize, Serialize};
 
 use crate::file::handle::HandleId;
@@ -75,4 +75,43 @@ pub(super) struct Failures {
     pub(super) reported_by_name: u64,
     /// No write and no commit has succeeded since the last one. Write-back skips the file.
     pub(super) is_current: bool,
+}
+
+/// The ranges in which this client may buffer changes (`lease.rs`).
+#[derive(Default)]
+pub(super) struct WriteLease {
+    pub(super) ranges: RangeSet,
+    pub(super) origin: LeaseOrigin,
+    /// The number of the last grant.
+    pub(super) grant: u64,
+    /// Another client has written the file while it was open here.
+    pub(super) is_shared: bool,
+    /// The known version when the oldest uncommitted change at an offset was made.
+    pub(super) base_version: u64,
+    /// False for changes from before the cluster had write leases.
+    pub(super) is_guarded: bool,
+    /// The leader may not know of the uncommitted changes.
+    pub(super) needs_claim: bool,
+    /// The next write probably begins here.
+    pub(super) write_end: u64,
+    pub(super) text: WrittenText,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) enum LeaseOrigin {
+    #[default]
+    Shard,
+    /// No other client can reach the file without recalling its directory.
+    Delegation,
+    /// The shard did not answer. Writes go on, and only their guard protects others.
+    Assumed,
+}
+
+/// What was written since the file was last emptied.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(super) enum WrittenText {
+    #[default]
+    OpenLine,
+    WholeLines,
+    NoLog,
 }

@@ -30,6 +30,7 @@ impl FileState {
     /// Runs `act`, and passes each change of the file's losses to `emit`.
     pub(crate) fn step<T>(&mut self, act: impl FnOnce(&mut FileState) -> T, emit: impl FnMut(LossEvent)) -> T {
         let before = self.phase();
+        self.advance_base();
         let result = act(self);
         self.check(before);
         self.events.drain(..).for_each(emit);

@@ -129,8 +129,11 @@ impl Files {
         };
         let segments = vec![NewSegment { id: extent.segment, length: extent.length }];
         let commit = Commit { files: vec![file], segments };
-        let answer =
-            self.metadata.commit(OutgoingCommit { commit, object: None, senders: Default::default() }).await?.pop();
+        let answer = self
+            .metadata
+            .commit(OutgoingCommit { commit, object: None, guards: Vec::new(), senders: Default::default() })
+            .await?
+            .pop();
         claim.confirm();
         answer.ok_or_else(|| FsError::bug("a commit has no answer"))?.map(drop).map_err(FsError::user)
     }

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use pando_metaclient::clock::now;
 use pando_types::limits::FILE_BYTES_MAX;
-use pando_types::{Errno, FsError};
+use pando_types::{Errno, FileRange, FsError};
 
 use crate::file::Files;
 use crate::file::handle::HandleId;
@@ -19,6 +19,12 @@ const PUNCH_HOLE: i32 = 0x02 | KEEP_SIZE;
 const ZERO_RANGE: i32 = 0x10;
 /// FALLOC_FL_ZERO_RANGE with FALLOC_FL_KEEP_SIZE.
 const ZERO_RANGE_KEEP_SIZE: i32 = ZERO_RANGE | KEEP_SIZE;
+
+enum AllocationStep {
+    Done,
+    NeedsCommit,
+    NeedsLease(FileRange),
+}
 
 impl Files {
     /// See [`crate::Client::fallocate`].
@@ -42,14 +48,21 @@ impl Files {
             self.check_quota(&handle.file, offset, length).await?;
         }
         loop {
-            let done = handle.file.with(|state| match state.is_lost() {
-                true => Err(state.last_failure()),
-                false => state.check_not_fenced(id).and_then(|()| allocate(state, mode, offset, end)),
+            let step = handle.file.with(|state| {
+                if state.is_lost() {
+                    return Err(state.last_failure());
+                }
+                state.check_not_fenced(id)?;
+                match changed_range(mode, offset, end) {
+                    range if self.lacks_lease(state, range) => Ok(AllocationStep::NeedsLease(range)),
+                    _ => allocate(state, mode, offset, end),
+                }
             });
-            if done? {
-                return Ok(());
+            match step? {
+                AllocationStep::Done => return Ok(()),
+                AllocationStep::NeedsCommit => handle.mark_reported(self.commit(&handle.file).await)?,
+                AllocationStep::NeedsLease(range) => self.acquire_range(&handle.file, range).await,
             }
-            handle.mark_reported(self.commit(&handle.file).await)?;
         }
     }
 
@@ -64,11 +77,20 @@ impl Files {
     }
 }
 
-/// Punches a hole or extends the file, as `mode` says. Returns false if a commit must come first.
-fn allocate(state: &mut FileState, mode: i32, offset: u64, end: u64) -> Result<bool, FsError> {
+/// Growth changes only the last byte. Whether the file grows is known only under a lease on that.
+fn changed_range(mode: i32, offset: u64, end: u64) -> FileRange {
+    match mode {
+        0 => FileRange::between(end - 1, end),
+        PUNCH_HOLE | ZERO_RANGE | ZERO_RANGE_KEEP_SIZE => FileRange::between(offset, end),
+        _ => FileRange::EMPTY,
+    }
+}
+
+/// Punches a hole or extends the file, as `mode` says.
+fn allocate(state: &mut FileState, mode: i32, offset: u64, end: u64) -> Result<AllocationStep, FsError> {
     let is_beyond = mode != KEEP_SIZE && (mode != 0 || end > state.size());
     if state.blocks_writers() || is_beyond && state.touches_appended(end) {
-        return Ok(false);
+        return Ok(AllocationStep::NeedsCommit);
     }
     let now = now();
     match mode {
@@ -82,5 +104,5 @@ fn allocate(state: &mut FileState, mode: i32, offset: u64, end: u64) -> Result<b
         _ => return Err(FsError::user(Errno::EOPNOTSUPP)),
     }
     state.touch(Instant::now());
-    Ok(true)
+    Ok(AllocationStep::Done)
 }

@@ -8,7 +8,7 @@ use std::time::Instant;
 use pando_metaclient::clock::now;
 use pando_types::command::AttrChange;
 use pando_types::limits::FILE_BYTES_MAX;
-use pando_types::{Attr, Errno, FsError, InodeId};
+use pando_types::{Attr, Errno, FileRange, FsError, InodeId};
 
 use crate::file::Files;
 use crate::file::handle::HandleId;
@@ -24,6 +24,8 @@ enum SetResult {
     Deferred(Box<Attr>),
     /// A commit must come first, to fix the offset of appended bytes or to end an unanswered one.
     AfterCommit,
+    /// A new size depends on the changes of all other clients, so it needs the whole file.
+    AfterLease,
 }
 
 impl Files {
@@ -51,6 +53,7 @@ impl Files {
             match (set.unwrap_or(Ok(SetResult::SendToServer))?, self.table.find(inode)) {
                 (SetResult::Deferred(attr), _) => return Ok(Some(*attr)),
                 (SetResult::AfterCommit, Some(file)) => self.commit(&file).await?,
+                (SetResult::AfterLease, Some(file)) => Box::pin(self.acquire_range(&file, FileRange::ALL)).await,
                 _ => return Ok(None),
             }
         }
@@ -96,6 +99,9 @@ impl Files {
             handle.map_or(Ok(()), |handle| state.check_not_fenced(handle.id))?;
             let now = now();
             if let Some(size) = size {
+                if self.lacks_lease(state, FileRange::ALL) {
+                    return Ok(SetResult::AfterLease);
+                }
                 if state.size_touches_appended(size) {
                     return Ok(SetResult::AfterCommit);
                 }

@@ -91,3 +91,23 @@ fn lock_on_a_directory_or_invalid_range_is_refused() {
         assert_eq!(change(&mut world, file, LockChange::Take(bad)), Reply::Refused(Errno::EINVAL));
     }
 }
+
+#[test]
+fn blanket_locks_block_a_writer_until_their_real_locks_are_handed_back() {
+    let mut world = World::new();
+    let file = world.file(ROOT, "f");
+    let shared = range(1, 0, 9, false);
+    let sharing = |session| Reply::Lock(LockReply::Sharing(session, Flavour::Range));
+    assert_eq!(change(&mut world, file, LockChange::Share(shared)), sharing(world.session));
+    let (first, second) = as_other(&mut world);
+    assert_eq!(change(&mut world, file, LockChange::Share(shared)), sharing(second));
+    let exclusive = range(2, 20, 29, true);
+    assert_eq!(change(&mut world, file, LockChange::Take(exclusive)), sharing(second), "it must hand back first");
+    assert_eq!(change(&mut world, file, LockChange::HandBack(vec![])), Reply::Done);
+    assert_eq!(take(&mut world, file, exclusive), LockReply::Blocked(shared.of(first).blanket()));
+    world.session = first;
+    assert_eq!(change(&mut world, file, LockChange::HandBack(vec![shared])), Reply::Done);
+    world.session = second;
+    assert_eq!(change(&mut world, file, LockChange::TakeAtShard(exclusive)), Reply::Lock(LockReply::Taken(second)));
+    world.fsck();
+}

@@ -48,6 +48,14 @@ impl<V: View> Check<'_, V> {
         Ok(())
     }
 
+    pub(super) fn write_history(&mut self, id: InodeId, value: &[u8]) -> Result<(), EngineError> {
+        let last = crate::keys::write_history::WriteHistory::decode(value)?.last_version();
+        let file = self.view.get(&inode::key(id))?.map(|value| Inode::decode(&value)).transpose()?;
+        let has_version = file.is_some_and(|file| file.head.version >= last);
+        self.expect(has_version, || format!("there is a write history of file {id}, which has no version {last}"));
+        Ok(())
+    }
+
     pub(super) fn moving(&mut self, key: &[u8], value: &[u8]) -> Result<(), EngineError> {
         let (id, held) = (moving::parse(key)?, moving::decode(value)?);
         let stored = self.view.get(&inode::key(id))?.map(|value| Inode::decode(&value)).transpose()?;

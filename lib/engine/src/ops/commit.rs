@@ -6,12 +6,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pando_types::command::{AttrChange, Commit, CommitContent, FileCommit, SetTime};
+use pando_types::command::{AttrChange, Commit, CommitContent, FileCommit, SetTime, WriteGuard};
 use pando_types::limits::{
     EXTENTS_PER_COMMIT_MAX, FILE_BYTES_MAX, FILES_PER_COMMIT_MAX, INLINE_BYTES_MAX, SEGMENT_BYTES_MAX,
 };
 use pando_types::project::Amount;
-use pando_types::{Attr, Errno, Extent, FileKind, InodeId, ProjectId, Reply, SegmentId};
+use pando_types::{Attr, Errno, Extent, FileKind, InodeId, ProjectId, Reply, SegmentId, SessionId};
 
 use self::growth::Part;
 use super::quota::Growth;
@@ -21,6 +21,7 @@ use crate::kv::View;
 use crate::txn::Txn;
 
 pub(super) mod growth;
+pub(super) mod guard;
 
 /// Bytes that this commit makes live, per segment.
 type LiveBytes = BTreeMap<SegmentId, u64>;
@@ -28,12 +29,31 @@ type LiveBytes = BTreeMap<SegmentId, u64>;
 /// EINVAL, EFBIG; ESTALE for segments of a session that has ended, since they may be collected any
 /// moment. Per file: ENOENT, EISDIR, EINVAL, EAGAIN, EDQUOT.
 pub(super) fn commit<V: View>(txn: &mut Txn<'_, V>, commit: &Commit) -> Result<Reply, OpError> {
+    commit_guarded(txn, commit, &[], SessionId::LEADER)
+}
+
+/// Like [`commit`], with the guards of a session. Per file also ESTALE.
+pub(super) fn commit_guarded<V: View>(
+    txn: &mut Txn<'_, V>,
+    commit: &Commit,
+    guards: &[Option<WriteGuard>],
+    session: SessionId,
+) -> Result<Reply, OpError> {
     growth::require(txn, [Part::Commit(commit)].into_iter())?;
-    commit_within_allowance(txn, commit)
+    commit_files(txn, commit, guards, session)
 }
 
 /// Like [`commit`], after [`growth::require`]. A file that exceeds an allowance gets EDQUOT.
 pub(super) fn commit_within_allowance<V: View>(txn: &mut Txn<'_, V>, commit: &Commit) -> Result<Reply, OpError> {
+    commit_files(txn, commit, &[], SessionId::LEADER)
+}
+
+fn commit_files<V: View>(
+    txn: &mut Txn<'_, V>,
+    commit: &Commit,
+    guards: &[Option<WriteGuard>],
+    session: SessionId,
+) -> Result<Reply, OpError> {
     check(commit)?;
     for new in &commit.segments {
         if !txn.session_alive(new.id.session)? {
@@ -46,8 +66,12 @@ pub(super) fn commit_within_allowance<V: View>(txn: &mut Txn<'_, V>, commit: &Co
     }
     let mut live = LiveBytes::new();
     let mut results = Vec::with_capacity(commit.files.len());
-    for file in &commit.files {
-        results.push(match charge_and_commit(txn, file, &mut live) {
+    for (at, file) in commit.files.iter().enumerate() {
+        let result = match guards.get(at).copied().flatten() {
+            Some(guard) => guard::commit(txn, file, guard, session, |txn| charge_and_commit(txn, file, &mut live)),
+            None => charge_and_commit(txn, file, &mut live),
+        };
+        results.push(match result {
             Ok(attr) => Ok(attr),
             Err(OpError::Refused(errno)) => Err(errno),
             Err(other) => return Err(other),

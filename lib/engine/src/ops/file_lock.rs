@@ -7,7 +7,7 @@
 
 use pando_types::file_lock::{Lock, LockChange, LockReply, LockTable};
 use pando_types::limits::LOCKS_PER_FILE_MAX;
-use pando_types::{Errno, FileKind, InodeId, Reply, SessionId};
+use pando_types::{Errno, FeatureLevel, FileKind, InodeId, Reply, SessionId};
 
 use super::OpError;
 use crate::error::EngineError;
@@ -31,8 +31,17 @@ pub(super) fn change<V: View>(
     }
     let known = load(txn, id)?;
     match change {
-        LockChange::Take(lock) | LockChange::Release(lock) if !lock.is_valid() => Err(Errno::EINVAL.into()),
-        LockChange::Take(lock) => take(txn, id, known, lock.of(session)),
+        LockChange::Take(lock)
+        | LockChange::TakeAtShard(lock)
+        | LockChange::Share(lock)
+        | LockChange::Release(lock)
+            if !lock.is_valid() =>
+        {
+            Err(Errno::EINVAL.into())
+        }
+        LockChange::Take(lock) | LockChange::TakeAtShard(lock) | LockChange::Share(lock) => {
+            take(txn, id, known, lock.of(session), change)
+        }
         LockChange::Release(lock) => {
             if let Some(FileLocks::Shared(mut table)) = known
                 && table.release(&lock.of(session))
@@ -43,15 +52,30 @@ pub(super) fn change<V: View>(
         }
         LockChange::HandBack(locks) => {
             let table = LockTable::of(locks.iter().map(|lock| lock.of(session)).collect()).ok_or(Errno::EINVAL)?;
-            if known != Some(FileLocks::Home(session)) {
-                return Err(Errno::ESTALE.into());
+            match known {
+                Some(FileLocks::Home(home)) if home == session => put(txn, id, table),
+                Some(FileLocks::Shared(shared)) if blanket_of(txn, &shared, session).is_some() => {
+                    let others = shared.locks().iter().filter(|held| held.owner.session != session);
+                    let all = others.chain(table.locks()).copied().collect();
+                    put(txn, id, LockTable::of(all).ok_or(Errno::EINVAL)?)
+                }
+                _ => Err(Errno::ESTALE.into()),
             }
-            put(txn, id, table)
         }
     }
 }
 
-fn take<V: View>(txn: &mut Txn<'_, V>, id: InodeId, known: Option<FileLocks>, lock: Lock) -> Result<Reply, OpError> {
+fn blanket_of<V: View>(txn: &Txn<'_, V>, table: &LockTable, session: SessionId) -> Option<Lock> {
+    table.blanket_of(session).copied().filter(|_| txn.level() >= FeatureLevel::LOCK_QUEUES)
+}
+
+fn take<V: View>(
+    txn: &mut Txn<'_, V>,
+    id: InodeId,
+    known: Option<FileLocks>,
+    lock: Lock,
+    change: &LockChange,
+) -> Result<Reply, OpError> {
     let session = lock.owner.session;
     let mut table = match known {
         Some(FileLocks::Home(holder)) if holder != session => return Ok(Reply::Lock(LockReply::Held(holder))),
@@ -59,7 +83,17 @@ fn take<V: View>(txn: &mut Txn<'_, V>, id: InodeId, known: Option<FileLocks>, lo
         Some(FileLocks::Shared(table)) => table,
         None => LockTable::default(),
     };
-    if table.belongs_to(session) {
+    // The blanket lock is the only record of the client's locks, until it hands them back.
+    if let Some(blanket) = blanket_of(txn, &table, session) {
+        return Ok(Reply::Lock(LockReply::Sharing(session, blanket.flavour)));
+    }
+    let is_shared_by_others = |held: &Lock| !held.exclusive && held.owner.session != session;
+    if matches!(change, LockChange::Share(_)) && !lock.exclusive && table.locks().iter().all(is_shared_by_others) {
+        table.take(lock.blanket());
+        put(txn, id, table)?;
+        return Ok(Reply::Lock(LockReply::Sharing(session, lock.flavour)));
+    }
+    if matches!(change, LockChange::Take(_)) && table.belongs_to(session) {
         txn.put(file_lock::key(id), FileLocks::Home(session).encode());
         return Ok(Reply::Lock(LockReply::Home { session, locks: Some(table.locks().to_vec()) }));
     }

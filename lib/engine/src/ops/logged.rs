@@ -17,7 +17,7 @@ pub(super) fn commit<V: View>(
     txn: &mut Txn<'_, V>,
     commit: &Commit,
     object: &LoggedObject,
-    apply: fn(&mut Txn<'_, V>, &Commit) -> Result<Reply, OpError>,
+    apply: impl FnOnce(&mut Txn<'_, V>, &Commit) -> Result<Reply, OpError>,
 ) -> Result<Reply, OpError> {
     if object.0.is_empty() {
         return Err(Errno::EBUSY.into());

@@ -24,6 +24,7 @@ pub(super) fn orphan_or_remove<V: View>(
     }
     if is_bare(txn, id)? && !txn.keeps_orphans && !txn.has_several_sessions()? {
         file_lock::forget(txn, id)?;
+        super::commit::guard::forget(txn, id)?;
         txn.remove(id)?;
     } else {
         put(txn, id, SessionId::LEADER);

@@ -30,6 +30,7 @@ pub(super) fn reclaim<V: View>(txn: &mut Txn<'_, V>, inodes: &[InodeId]) -> Resu
         }
         xattr::drop_all(txn, id)?;
         file_lock::forget(txn, id)?;
+        super::commit::guard::forget(txn, id)?;
         orphan::delete_record(txn, id, record.holder);
         txn.remove(id)?;
         reclaimed += 1;

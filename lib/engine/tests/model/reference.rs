@@ -210,7 +210,9 @@ impl Model {
             Command::Link { inode, parent, name } => self.link(*inode, *parent, name),
             Command::LinkOrphan { inode, parent, name } => self.link_orphan(session, *inode, *parent, name),
             Command::SetAttr { inode, change, size } => self.setattr(*inode, change, *size),
-            Command::Commit(commit) | Command::CommitLogged(commit, _) => self.commit(commit),
+            Command::Commit(commit) | Command::CommitLogged(commit, _) | Command::CommitGuarded(commit, ..) => {
+                self.commit(commit)
+            }
             Command::CloneRange(range) => self.clone_range(range, None),
             Command::SetXattr { inode, name, value, mode } => self.setxattr(*inode, name, value, *mode),
             Command::RemoveXattr { inode, name } => {

@@ -45,7 +45,7 @@ impl ClusterConnection {
                 let turn = self.followers.turn.fetch_add(1, Ordering::Relaxed);
                 let address = self.router.follower(slot, turn)?;
                 let sent = Instant::now();
-                let answer = retry::call_once(&self.router, &address, message, ANSWER_TIME_MAX).await;
+                let answer = retry::call_once(&self.router, &self.leases, &address, message, ANSWER_TIME_MAX).await;
                 CLIENT.metadata_calls.add(request_kind(&message.request)?, sent.elapsed());
                 let error = match answer {
                     Err(error) if error.kind != ErrorKind::User => error,

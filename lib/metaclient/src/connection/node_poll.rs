@@ -99,7 +99,8 @@ impl NodePoller {
             let request = self.request(&polls);
             let is_first = request.after.is_none();
             let message = RequestMessage { epoch, ..connection.message(request) };
-            let call = retry::call_once(&connection.router, &self.address, &message, ANSWER_TIME_MAX);
+            let call =
+                retry::call_once(&connection.router, &connection.leases, &self.address, &message, ANSWER_TIME_MAX);
             let answer = tokio::select! {
                 biased;
                 answer = call => answer.and_then(NodeRecalls::from_response),

@@ -191,7 +191,9 @@ impl Meta {
         let connection = self.connection();
         if shards.len() > 1 && self.level() >= FeatureLevel::NODE_REQUESTS {
             let message = connection.message(SumTotals { shards: shards.iter().map(|(shard, _)| *shard).collect() });
-            if let Ok(sum) = retry::call_once(&connection.router, address, &message, SUM_TIME_MAX).await {
+            if let Ok(sum) =
+                retry::call_once(&connection.router, &connection.leases, address, &message, SUM_TIME_MAX).await
+            {
                 return Totals::from_response(sum);
             }
         }

@@ -1,7 +1,7 @@
 //! Calls about file locks (flock, fcntl). Not here: the locks that a client grants locally.
 
 use pando_types::file_lock::{Lock, LockChange, LockReply};
-use pando_types::request::{FindBlocker, KeepAlive};
+use pando_types::request::{FindBlocker, KeepAlive, ReadLockHost};
 use pando_types::{Command, FsError, InodeId, Reply, SessionId};
 
 use super::Meta;
@@ -41,6 +41,13 @@ impl Meta {
         detect: bool,
     ) -> Result<Option<Lock>, FsError> {
         self.calls.ask(inode.slot(), FindBlocker { inode, wanted, wait, detect }).await
+    }
+
+    /// The host of a session that has a lock on the file, if its shard knows that.
+    #[doc(hidden)]
+    pub async fn lock_host(&self, inode: InodeId, holder: SessionId) -> Option<String> {
+        let host = self.calls.ask(inode.slot(), ReadLockHost { inode, holder }).await.ok()?;
+        String::from_utf8(host).ok().filter(|host| !host.is_empty())
     }
 
     /// Renews the session at an inode's shard. Fails as stale if the session has ended there.

@@ -122,7 +122,7 @@ impl Meta {
 
     async fn send_again(&self, SentChange { op, slot, user, command }: SentChange, acked: u64) -> ChangeOutcome {
         let connection = self.connection();
-        let change = ApplyChange { is_retry: true, envelope: Envelope { op, acked, command } };
+        let change = ApplyChange::retry(Envelope { op, acked, command });
         let mut message = RequestMessage { user, session: op.session, ..connection.message(change) };
         outcome_of(&connection.send(slot, &mut message, connection.deadline()).await)
     }

@@ -26,7 +26,10 @@ pub(crate) fn mark_joined(connection: &ClusterConnection, session: &ClientSessio
 pub(crate) fn find_idle_slots(connection: &ClusterConnection) {
     let open = connection.recall_handler.current().map(|handler| handler.open_inodes()).unwrap_or_default();
     let slots = open.into_iter().filter(|inode| !is_snapshot_inode(*inode)).map(|inode| inode.slot());
-    connection.leases.holdings.lock().note_open(slots);
+    let written = connection.recall_handler.current().map(|handler| handler.written_inodes()).unwrap_or_default();
+    let mut holdings = connection.leases.holdings.lock();
+    holdings.note_written(written.into_iter().map(|inode| inode.slot()));
+    holdings.note_open(slots);
 }
 
 /// Makes the shard's record match the slots in use. Ends the session if the shard has ended it.

@@ -31,6 +31,7 @@ impl Command {
             | DropHistory { .. } | SetShardMap(_) | Split { .. } | SetDivergence(_) | Revoke { .. } | PrepareDigest
             | RewindTime(_) | SetProjects(_) | MarkProject { .. } | Retag { .. } | RecallAllowance { .. }
             | GrantAllowance { .. } | Purge { .. } | Repack(_) | SetAccessKey { .. } | CommitLogged(..)
+            | CommitGuarded(..)
             | Unlog { .. } | Declare { .. } | EndGeneration | DeleteSnapshotAtHome { .. } | AmendSnapshots(_)
             | Freeze { .. } | Thaw { .. } | SweepSessions { .. } | LinkSlots { .. }
             | ExpireSession { .. } | Cancel { .. } | Damage { .. } | AbandonSegments { .. } | LoseSegments { .. }

@@ -4,11 +4,14 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::attr::FIRST_VERSION;
 use crate::attr::{AttrChange, Timestamp};
+use crate::damage::LOST_RANGES_MAX;
 use crate::error::Errno;
 use crate::extent::{Extent, FileRange};
 use crate::ids::{InodeId, SegmentId, SessionId};
 use crate::limits::LOGGED_BYTES_MAX;
+use crate::range_set::RangeSet;
 
 /// See [`super::Command::Commit`]. A segment is committed by at most one command, and only to files
 /// of its slot.
@@ -84,7 +87,39 @@ pub struct FileCommit {
     pub moved: bool,
 }
 
+/// Keeps a file's commit from overwriting what other clients have written after its changes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WriteGuard {
+    /// The file's version before the changes were made. ESTALE if another client may have changed
+    /// one of their bytes since. A leader removes it if the sender has kept its write lease.
+    pub since: Option<u64>,
+    /// Other clients write the file too, so the shard records which ranges this commit changes.
+    pub is_shared: bool,
+}
+
 impl FileCommit {
+    /// The ranges whose content the commit replaces. Appended bytes replace none.
+    pub fn replaced_ranges(&self) -> RangeSet {
+        let mut ranges = RangeSet::from_iter(self.punch.iter().map(|range| (range.offset, range.end())));
+        ranges.insert(self.cut.unwrap_or(u64::MAX), u64::MAX);
+        let placed_end = match self.content {
+            CommitContent::Inline(_) if self.names_inline_changes() => return ranges,
+            CommitContent::Inline(_) => return RangeSet::from_iter([(0, u64::MAX)]),
+            CommitContent::Appended { from, .. } => from,
+            CommitContent::Extents(_) | CommitContent::AppendedInline(_) => u64::MAX,
+        };
+        for extent in self.content.extents() {
+            ranges.insert(extent.offset, extent.end().min(placed_end));
+        }
+        ranges
+    }
+
+    /// Inline content repeats the bytes of its base, and mostly names the written ones as punched.
+    fn names_inline_changes(&self) -> bool {
+        let is_listed = |base| base > FIRST_VERSION || !self.punch.is_empty();
+        self.base.is_some_and(is_listed) && self.punch.len() < LOST_RANGES_MAX
+    }
+
     /// Whether the commit adds content. Moving bytes out of an inode frees space instead.
     pub fn needs_space(&self) -> bool {
         !self.moved && (!self.content.inline().is_empty() || !self.content.extents().is_empty())

@@ -137,8 +137,7 @@ impl Command {
             SetAttr { inode, change, size } => set_attr(*inode, change, *size),
             SetXattr { inode, value, mode, .. } => set_xattr(*inode, value, *mode),
             RemoveXattr { inode, .. } => attributes_of(*inode).crossing(),
-            Commit(files) => commit(files),
-            CommitLogged(files, object) => commit_logged(files, object).since(3),
+            Commit(_) | CommitLogged(..) | CommitGuarded(..) => any_commit(self),
             CloneRange(range) => attributes_of(range.to).using(range.from).growing(),
             ClonePast { range, .. } => attributes_of(range.to).growing(),
             CloneFiles(clone) => clone_files(clone).root_only(),
@@ -218,6 +217,7 @@ impl Command {
             | RecordUses { .. } | IndexUses { .. } | ExpireSession { .. } | Cancel { .. }
             | Damage { .. } | AbandonSegments { .. } | LoseSegments { .. }
             | Annotate { .. } | SkipSessions { .. } | CommitLogged(..) | Unlog { .. } | Declare { .. }
+            | CommitGuarded(..)
             | EndGeneration | Freeze { .. } | Thaw { .. } | SweepSessions { .. } | LinkSlots { .. }
             | Unfragment { .. } | CreateSnapshotAtHome { .. } | DeleteSnapshotAtHome { .. } | AmendSnapshots(_) => {}
             // Its sender has sorted the names into fragments.
@@ -387,6 +387,18 @@ fn commit_logged<'a>(files: &'a Commit, object: &LoggedObject) -> CommandFacts<'
     CommandFacts { validity: object.segment_in(files).map(drop), ..commit(files).plus_bytes(object.0.len()) }
 }
 
+fn any_commit(command: &Command) -> CommandFacts<'_> {
+    match command {
+        Command::Commit(files) => commit(files),
+        Command::CommitLogged(files, object) => commit_logged(files, object).since(3),
+        Command::CommitGuarded(files, object, guards) => {
+            let row = object.as_ref().map_or_else(|| commit(files), |object| commit_logged(files, object));
+            row.plus_numbers(1 + 2 * guards.len()).invalid_if(guards.len() != files.files.len(), Errno::EINVAL).since(4)
+        }
+        _ => unreachable!("the command is no commit"),
+    }
+}
+
 fn tagging<'a>(directory: InodeId) -> CommandFacts<'a> {
     change(SentBy::Leader, Touches::Nothing).at(directory).crossing()
 }
@@ -399,11 +411,12 @@ fn clone_files(clone: &CloneFiles) -> CommandFacts<'_> {
 }
 
 fn file_lock(inode: InodeId, change: &LockChange) -> CommandFacts<'_> {
-    let locks = match change {
-        LockChange::Take(_) | LockChange::Release(_) => 1,
-        LockChange::HandBack(locks) => locks.len(),
+    let (locks, level) = match change {
+        LockChange::Take(_) | LockChange::Release(_) => (1, FeatureLevel::FIRST),
+        LockChange::HandBack(locks) => (locks.len(), FeatureLevel::FIRST),
+        LockChange::TakeAtShard(_) | LockChange::Share(_) => (1, FeatureLevel::LOCK_QUEUES),
     };
-    CommandFacts { repeatable: true, ..bookkeeping(SentBy::Client).at(inode) }
+    CommandFacts { repeatable: true, level, ..bookkeeping(SentBy::Client).at(inode) }
         .plus_numbers(5 * locks)
         .invalid_if(locks > LOCKS_PER_FILE_MAX, Errno::ENOLCK)
 }

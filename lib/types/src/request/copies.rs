@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::read::{Content, DirectoryEntry};
 use crate::attr::{Attr, FileKind};
+use crate::codec::Since;
 use crate::ids::{InodeId, SessionId, ShardId};
 
 /// Reads inodes that have the same shard and project as the inode of the request.
@@ -105,4 +106,7 @@ pub struct ConfirmedReads {
     pub applied: u64,
     /// The granted leases of each read.
     pub leases: Vec<Vec<InodeId>>,
+    /// The files that have write leases, with their holder, or the leader if they have several.
+    #[serde(with = "Since::<4>")]
+    pub written: Vec<(InodeId, SessionId)>,
 }

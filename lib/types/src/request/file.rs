@@ -6,6 +6,7 @@ use super::access::ReadRoot;
 use super::bandwidth::{BandwidthGrant, QuotaRoom, ReadRoom, TakeBandwidth};
 use super::node_poll::{NodeRecalls, PollNode, SumTotals};
 use super::scan::{AppliedIndex, InodeSum, NameRow, ReadApplied, ScanNames, ScanPage, SumInodes};
+use super::writers::{ReturnWrites, ShareFile, SharedFile, WriteRecall};
 use super::{FoundFiles, ListDamaged, ListKeptSettings, ListProjects, ReadProjects, RestoreSettings};
 use crate::cache_group::{MemberChanges, PollCacheGroup};
 use crate::codec::Since;
@@ -55,6 +56,9 @@ request_group! {
         SendMountSummary => (),
         ReportWorkers => (),
         ListDamaged => FoundFiles,
+        ShareFile => SharedFile,
+        ReturnWrites => (),
+        ReadLockHost => Vec<u8>,
     }
 }
 
@@ -71,6 +75,19 @@ pub struct ApplyChange {
     /// log, so that the earlier try cannot take effect afterwards.
     pub is_retry: bool,
     pub envelope: Envelope,
+    #[serde(with = "Since::<4>")]
+    pub hints: ChangeHints,
+}
+
+/// What a leader should know of a change, but the log need not record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct ChangeHints {
+    /// The client opens the file that it creates, and gets a write lease on all of it.
+    pub opens_for_writing: bool,
+    /// The program waits for its lock, so it takes its turn after earlier waiters.
+    pub waits_for_lock: bool,
+    /// The client would like to grant further shared locks itself.
+    pub shares_locks: bool,
 }
 
 /// Opens a session at shard 0.
@@ -134,6 +151,13 @@ pub struct FindBlocker {
     pub detect: bool,
 }
 
+/// Reads the host name of a client that has a lock on a file. The answer is empty if it has none.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadLockHost {
+    pub inode: InodeId,
+    pub holder: SessionId,
+}
+
 /// Reads where the bytes of a foreign segment are. ENOENT if no file refers to it any more.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadForeignObject {
@@ -179,11 +203,11 @@ pub struct ListChanges {
 
 impl ApplyChange {
     pub fn first_try(envelope: Envelope) -> ApplyChange {
-        ApplyChange { is_retry: false, envelope }
+        ApplyChange { is_retry: false, envelope, hints: ChangeHints::default() }
     }
 
     pub fn retry(envelope: Envelope) -> ApplyChange {
-        ApplyChange { is_retry: true, envelope }
+        ApplyChange { is_retry: true, envelope, hints: ChangeHints::default() }
     }
 }
 
@@ -228,4 +252,7 @@ pub struct Recalled {
     /// Whether any directory has a quota, a QoS policy or a tenant.
     #[serde(with = "Since::<2>")]
     pub has_projects: bool,
+    /// Write leases that others wait for. At most [`crate::limits::RECALLS_PER_ANSWER_MAX`].
+    #[serde(with = "Since::<4>")]
+    pub writes: Vec<WriteRecall>,
 }

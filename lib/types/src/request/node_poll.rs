@@ -49,6 +49,10 @@ impl InodeRange {
     pub fn of(inode: InodeId) -> InodeRange {
         InodeRange(inode.0 >> 8)
     }
+
+    pub fn inodes(self) -> impl Iterator<Item = InodeId> {
+        (0..1 << 8).map(move |low| InodeId(self.0 << 8 | low))
+    }
 }
 
 impl Recalled {

@@ -147,6 +147,7 @@ responses! {
     SharedBytes(super::SharedBytes),
     AuditedSegments(super::AuditedSegments),
     NextExtents(Option<super::AuditExtents>),
+    SharedFile(super::SharedFile),
 }
 
 impl Answer for () {

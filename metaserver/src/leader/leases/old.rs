@@ -120,6 +120,11 @@ impl Leader {
         unattached.next_check = Instant::now() + pause.clamp(PAUSE_MIN, PAUSE_MAX);
     }
 
+    /// Whether a client may still rely on a lease of an earlier leader.
+    pub(crate) fn may_have_old_leases(&self) -> bool {
+        self.leases.old.clean_term.load(Ordering::Acquire) != self.replica.group.term()
+    }
+
     /// Whether a client that polls may not have reached this leader yet.
     pub(crate) fn may_have_unknown_clients(&self) -> bool {
         let unattached = self.leases.old.unattached.lock();

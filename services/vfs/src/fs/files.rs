@@ -52,6 +52,7 @@ impl KernelRequest {
             self.fs.executing_files.may_truncate(inode).await?;
             self.clear_setgid_for_change(inode).await.map_err(|error| self.stale_if_removed(inode, error))?;
         }
+        let since = self.client.moment();
         let open = self.client.open_unnoted(inode, mode);
         let opened = match self.with_truncation(inode, mode.truncate.then_some(0), open).await {
             // The file was removed and may have been created again. After ESTALE the kernel walks
@@ -68,7 +69,9 @@ impl KernelRequest {
             // mount has appended.
             self.fs.kernel_cache.drop_attributes(inode);
         }
-        Ok(self.open_reply(&opened, mode, flags))
+        let reply = self.open_reply(&opened, mode, flags);
+        self.note_refreshed(inode, since);
+        Ok(reply)
     }
 
     /// Creates and opens a file whose name was absent at the kernel's lookup.
@@ -171,19 +174,14 @@ impl KernelRequest {
     /// Writes without waiting. `None` means that nothing was written and that the front end must
     /// call [`Self::write`].
     pub fn try_write(&self, args: WriteArgs, data: &[u8]) -> Option<Result<u32, FsError>> {
-        if self.is_repeated() || self.is_synchronous {
-            return None;
-        }
-        if args.from_page && self.fs.appending.contains(&HandleId(args.handle)) {
+        if self.is_repeated() || self.is_synchronous || args.from_page || self.fs.refused_writers.contains(args.inode) {
             return None;
         }
         if self.may_clear_setgid(args) && self.loses_setgid(args.inode) || self.write_exposes_padding(args, data.len())
         {
             return None;
         }
-        if self.write_bypasses_pages(args)
-            || !args.from_page && self.fs.abandoned.blocks(RequestEffect::Change(args.inode))
-        {
+        if self.write_bypasses_pages(args) || self.fs.abandoned.blocks(RequestEffect::Change(args.inode)) {
             return None;
         }
         self.save_append(args, None);
@@ -193,9 +191,7 @@ impl KernelRequest {
             self.note_extended(args.inode, args.offset + written as u64);
         }
         self.note_changed([args.inode]);
-        let result = result.map(|n| n as u32);
-        self.note_unwritten_page(args, data.len(), &result);
-        Some(result)
+        Some(result.map(|n| n as u32))
     }
 
     /// Fails with EINTR if `cancelled` completes before the client has accepted the bytes.
@@ -205,7 +201,12 @@ impl KernelRequest {
         data: &[u8],
         cancelled: impl Future<Output = ()>,
     ) -> Result<u32, FsError> {
-        let result = self.write_or_cancel(args, data, cancelled).await;
+        self.check_sole_writer(args.inode)?;
+        let result = if args.from_page {
+            self.write_pages(args, data).await
+        } else {
+            self.write_or_cancel(args, data, cancelled).await
+        };
         self.note_unwritten_page(args, data.len(), &result);
         result
     }
@@ -227,49 +228,65 @@ impl KernelRequest {
         cancelled: impl Future<Output = ()>,
     ) -> Result<u32, FsError> {
         let handle = HandleId(args.handle);
-        if args.from_page && self.fs.appending.contains(&handle) {
-            return self.write_page(args, data).await;
-        }
         if let Some(result) = self.appended_earlier(args, data.len()) {
             return result;
         }
         let write = async {
-            if !args.from_page {
-                self.fs.abandoned.wait_turn(RequestEffect::Change(args.inode)).await;
-            }
+            self.fs.abandoned.wait_turn(RequestEffect::Change(args.inode)).await;
             if self.may_clear_setgid(args) {
                 self.clear_setgid_for_change(args.inode).await?;
             }
             self.drop_bypassed_pages(args, data.len()).await;
             self.save_append(args, None);
-            self.client.write(handle, args.offset, data, self.kills_privileges(args)).await
+            self.client.write_unordered(handle, args.offset, data, self.kills_privileges(args)).await
         };
+        let mut cancelled = std::pin::pin!(cancelled);
         let written = tokio::select! {
             biased;
             written = write => written?,
-            () = cancelled => return Err(Errno::EINTR.into()),
+            () = &mut cancelled => return Err(Errno::EINTR.into()),
         };
         self.save_append(args, Some(written as u32));
+        // After EINTR the program would append these bytes again.
+        tokio::select! {
+            biased;
+            () = self.client.order_append(handle) => {}
+            () = cancelled => {}
+        }
         self.drop_bypassed_pages(args, written).await;
         let end = args.offset + written as u64;
-        match (args.from_page, self.writes_through_pages(args)) {
-            (true, _) => {}
-            (false, true) => self.prepare_cached_extension(args, end).await,
-            (false, false) => self.prepare_extension(args.inode, end).await,
+        if self.writes_through_pages(args) {
+            self.prepare_cached_extension(args, end).await;
+        } else {
+            self.prepare_extension(args.inode, end).await;
         }
         self.note_changed([args.inode]);
         Ok(written as u32)
     }
 
-    /// Writes a dirty page through a temporary handle. The kernel has chosen an append handle,
-    /// which would put the page at the end of the file.
-    async fn write_page(&self, args: WriteArgs, data: &[u8]) -> Result<u32, FsError> {
-        let mode = OpenMode { read: true, write: true, ..OpenMode::default() };
-        let opened = self.client.open_unnoted(args.inode, mode).await?;
-        let written = self.client.write(opened.handle, args.offset, data, false).await;
-        self.client.release(opened.handle).await;
+    /// Writes the dirty pages of a mapping.
+    async fn write_pages(&self, args: WriteArgs, data: &[u8]) -> Result<u32, FsError> {
+        let merged = if self.fs.appending.contains(&HandleId(args.handle)) {
+            // The kernel has chosen a handle that would put the pages at the end of the file.
+            let mode = OpenMode { read: true, write: true, ..OpenMode::default() };
+            let opened = self.client.open_unnoted(args.inode, mode).await?;
+            let merged = self.client.write_pages(opened.handle, args.offset, data).await;
+            self.client.release(opened.handle).await;
+            merged
+        } else {
+            self.client.write_pages(HandleId(args.handle), args.offset, data).await
+        };
         self.note_changed([args.inode]);
-        Ok(written? as u32)
+        if let Some(merged) = merged? {
+            let kernel_cache = self.fs.kernel_cache.clone();
+            let length = data.len() as u64;
+            // Dropping a page waits for the reply to its write.
+            self.client.workers().spawn("merged-pages", async move {
+                kernel_cache.drop_range(args.inode, args.offset, length).await;
+                merged.forget();
+            });
+        }
+        Ok(data.len() as u32)
     }
 
     /// The kernel sets `kill_privileges` for the real caller, which may be a squashed root.
@@ -278,7 +295,8 @@ impl KernelRequest {
     }
 
     pub async fn fsync(&self, handle: u64) -> Result<(), FsError> {
-        self.client.fsync(HandleId(handle)).await
+        self.client.fsync(HandleId(handle)).await?;
+        self.refresh_mappings(handle).await
     }
 
     /// `to` is (inode, handle). `mode` has the flags of fallocate(2).

@@ -52,6 +52,7 @@ impl KernelRequest {
         if self.client.is_frozen(args.inode) {
             return Ok(None);
         }
+        self.check_sqlite(args.inode, args.lock()).await?;
         self.client.locks().blocker(args.inode, args.lock()).await
     }
 
@@ -66,7 +67,7 @@ impl KernelRequest {
         if args.kind != libc::F_UNLCK {
             // A handle that a crash has broken would lose the lock at once.
             self.client.handle_attr(HandleId(args.handle))?;
-            let taken = self.take_lock(args, args.lock(), wait).await;
+            let taken = self.take_for_program(args, wait).await;
             // An interrupted caller may have closed the file before the lock was granted.
             if self.client.handle_attr(HandleId(args.handle)).is_err() {
                 self.fs.release_handle_locks(args.inode, args.handle).await;
@@ -79,10 +80,21 @@ impl KernelRequest {
         Ok(())
     }
 
+    async fn take_for_program(&self, args: LockArgs, wait: bool) -> Result<(), FsError> {
+        let wanted = args.lock();
+        if !wanted.exclusive {
+            self.check_sqlite(args.inode, wanted).await?;
+        }
+        let may_join_lmdb = self.may_join_lmdb(args.inode, &wanted);
+        self.take_lock(args, wanted, wait).await?;
+        self.note_lmdb_owner(args.inode, &wanted);
+        if may_join_lmdb { Box::pin(self.note_lmdb_user(args.inode, wanted)).await } else { Ok(()) }
+    }
+
     async fn take_lock(&self, args: LockArgs, wanted: Lock, wait: bool) -> Result<(), FsError> {
         let (mut has_retried, mut deadlocked) = (false, false);
         loop {
-            let Some(blocker) = self.try_lock(args, wanted).await? else { return Ok(()) };
+            let Some(blocker) = self.try_lock(args, wanted, wait).await? else { return Ok(()) };
             let remote = usize::from(blocker.owner.session != SessionId::LEADER);
             if !wait {
                 if std::mem::replace(&mut has_retried, true) {
@@ -112,12 +124,12 @@ impl KernelRequest {
     }
 
     /// Takes a lock, or returns the conflicting lock.
-    async fn try_lock(&self, args: LockArgs, wanted: Lock) -> Result<Option<Lock>, FsError> {
+    async fn try_lock(&self, args: LockArgs, wanted: Lock, waits: bool) -> Result<Option<Lock>, FsError> {
         let mut account = self.fs.ledger.account(args.inode, args.owner).await;
         if account.is_full() {
             return Err(Errno::ENOLCK.into());
         }
-        let taken = self.client.locks().take(args.inode, wanted).await;
+        let taken = self.client.locks().take_or_queue(args.inode, wanted, waits).await;
         match &taken {
             Ok(Locking::Blocked(blocker)) => return Ok(Some(*blocker)),
             Err(error) if error.errno == Errno::ENOLCK => {}

@@ -150,6 +150,18 @@ impl KernelRequest {
 
     /// `from` and `to` are (parent, name). `flags` are the flags of renameat2(2).
     pub async fn rename(&self, from: (InodeId, &[u8]), to: (InodeId, &[u8]), flags: u32) -> Result<(), FsError> {
+        if flags & libc::RENAME_WHITEOUT != 0 {
+            return Box::pin(self.rename_with_whiteout(from, to, flags & !libc::RENAME_WHITEOUT)).await;
+        }
+        self.move_name(from, to, flags).await
+    }
+
+    pub(super) async fn move_name(
+        &self,
+        from: (InodeId, &[u8]),
+        to: (InodeId, &[u8]),
+        flags: u32,
+    ) -> Result<(), FsError> {
         if self.was_removed_earlier(from.0, from.1).await? {
             // The kernel moves its cached names, and no lease covers them.
             self.fs.kernel_cache.drop_names([from, to].map(|(parent, name)| (parent, name.into())));

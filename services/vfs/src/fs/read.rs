@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use pando_client::HandleId;
-use pando_types::{Errno, FsError, InodeId};
+use pando_types::{Errno, FileRange, FsError, InodeId};
 
 use super::KernelRequest;
 use super::pages::THREADS_TIME_MAX;
@@ -35,6 +35,9 @@ impl KernelRequest {
     pub async fn read(&self, from: ReadArgs) -> Result<Bytes, FsError> {
         let ReadArgs { inode, handle, offset, length, into_pages } = from;
         let (length, page_bytes) = (length as usize, self.fs.config.page_bytes);
+        if !into_pages || self.client.can_write(HandleId(handle)) {
+            self.refresh(inode, handle, FileRange { offset, length: length as u64 }).await?;
+        }
         if !into_pages {
             return self.client.read(HandleId(handle), offset, length).await;
         }
@@ -47,7 +50,7 @@ impl KernelRequest {
         loop {
             let since = self.client.moment();
             let growths = self.fs.pages.with(inode, |file| file.begin_read(handle, self.thread));
-            let bytes = self.client.read(HandleId(handle), offset, length).await?;
+            let bytes = self.client.read_pages(HandleId(handle), offset, length).await?;
             if bytes.len() == length {
                 return Ok(bytes);
             }

@@ -1,18 +1,14 @@
-//! Attributes served without a server or a lease: for streaming reads, and for `df` in an outage.
+//! Attributes of the root that are served without a server or a lease, for `df` in an outage.
 //!
 //! Invariants: the kernel never caches such a reply, and `stat` gets one only for the mount's root.
 
 use std::time::{Duration, Instant};
 
-use pando_client::HandleId;
 use pando_types::acl::ACCESS_XATTR;
 use pando_types::{Attr, Errno, FsError, InodeId, XattrName};
 
 use super::KernelRequest;
-use crate::limits::{
-    ROOT_STAT_AGAIN_TIME_MAX, ROOT_STAT_TIME_MAX, STREAM_ANSWERS_MIN, STREAM_ATTR_AGE_MAX, STREAM_PAUSE_MAX,
-};
-use crate::page_cache::ReadStream;
+use crate::limits::{ROOT_STAT_AGAIN_TIME_MAX, ROOT_STAT_TIME_MAX};
 
 impl KernelRequest {
     /// Returns attributes and how long the kernel may cache them. The kernel passes a handle before
@@ -23,22 +19,10 @@ impl KernelRequest {
         {
             return self.query_root(Box::pin(self.fetch_attr(inode))).await.unwrap_or(Ok((last, Duration::ZERO)));
         }
-        let Some(handle) = handle else { return self.fetch_attr(inode).await };
-        let (since, now) = (self.client.moment(), Instant::now());
-        let stream = self.fs.pages.with(inode, |file| file.stream).flatten();
-        if stream.is_some_and(|stream| stream.answers >= STREAM_ANSWERS_MIN && now - stream.asked < STREAM_ATTR_AGE_MAX)
-            && let Ok(attr) = self.client.handle_attr(HandleId(handle))
-        {
-            self.prepare_size(&attr, since).await;
-            self.fs.inodes.note_attr(&attr);
-            return Ok((attr, Duration::ZERO));
+        match handle {
+            Some(handle) => self.attr_before_read(inode, handle).await,
+            None => self.fetch_attr(inode).await,
         }
-        let (attr, ttl) = self.fetch_attr(inode).await?;
-        let stream = stream.filter(|stream| stream.version == attr.version && now - stream.asked < STREAM_PAUSE_MAX);
-        let answers = stream.map_or(1, |stream| stream.answers.saturating_add(1));
-        let stream = ttl.is_zero().then_some(ReadStream { version: attr.version, answers, asked: now });
-        self.fs.pages.with(inode, |file| file.stream = stream);
-        Ok((attr, ttl))
     }
 
     /// Reads an extended attribute. If the servers are unreachable and the root had no ACL, that

@@ -81,6 +81,8 @@ impl Vfs {
             self.restore_handle(saved, record);
         }
 
+        let fs = self.clone();
+        self.client.workers().spawn("inherited-pages", async move { fs.drop_mapped_pages().await });
         let fs = Arc::downgrade(self);
         pando_tasks::spawn_critical("inode-restore", async move {
             tokio::time::sleep(RESTORE_DELAY).await;
@@ -93,6 +95,14 @@ impl Vfs {
             }
         });
         Ok(())
+    }
+
+    /// Has the kernel write and drop the pages that programs can change. Only the process that has
+    /// served such a page can merge it with the changes of other mounts.
+    pub async fn drop_mapped_pages(&self) {
+        for inode in self.client.mapped_files() {
+            self.kernel_cache.drop_pages(inode, 0).await;
+        }
     }
 
     fn mark_broken(&self, saved: &mut SavedHandle, record: &mut StateRecord) {

@@ -183,6 +183,7 @@ impl KernelRequest {
         let summary = self.fs.inodes.summary(inode)?;
         match summary.kind {
             FileKind::Directory => self.client.covers(inode, since),
+            _ if self.client.is_written_elsewhere(inode, since) => None,
             _ if summary.nlink == 0 => None,
             _ if summary.nlink > 1 => self.client.covers(inode.links_lease(), since),
             _ => {

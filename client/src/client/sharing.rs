@@ -1,0 +1,101 @@
+//! What a front end with a kernel needs for files that other clients have open too.
+//!
+//! Not here: write leases (`file/sharing.rs`), merging mapped pages (`file/mapped.rs`).
+
+use bytes::Bytes;
+use pando_metaclient::Moment;
+use pando_types::{Attr, FileRange, FsError, InodeId};
+
+use crate::client::Client;
+use crate::file::handle::HandleId;
+use crate::file::{MergedPages, Metadata};
+
+#[doc(hidden)]
+impl Client {
+    /// Whether the cluster's feature level has write leases.
+    pub fn has_write_leases(&self) -> bool {
+        self.namespace.has_write_leases()
+    }
+
+    /// Whether an answer about a file may lack another client's changes, whatever leases there are.
+    pub fn is_written_elsewhere(&self, inode: InodeId, since: Moment) -> bool {
+        self.namespace.is_written_elsewhere(inode, since)
+    }
+
+    /// Has other clients commit what would change the size in an answer.
+    pub(super) async fn exact(&self, attr: Attr, since: Moment) -> Result<Attr, FsError> {
+        if !self.is_written_elsewhere(attr.inode, since) {
+            return Ok(attr);
+        }
+        Box::pin(self.shared.files.exact_attr(&self.namespace, attr, since)).await
+    }
+
+    /// Whether a read of this range misses no write of another client, if the file was last opened
+    /// or refreshed after `since`. A lease on the file's directory proves that too.
+    pub fn is_current(&self, handle: HandleId, range: FileRange, since: Moment) -> Result<bool, FsError> {
+        let inode = self.shared.files.inode(handle)?;
+        Ok(self.shared.files.has_alone(handle, range)?
+            || self.meta().covers(inode, since) && !self.is_written_elsewhere(inode, since))
+    }
+
+    /// Makes the earlier writes of all other clients to a range visible to the handle's reads.
+    /// Returns the moment for [`Client::is_current`].
+    pub async fn refresh_range(&self, handle: HandleId, range: FileRange) -> Result<Moment, FsError> {
+        self.shared.files.refresh_range(handle, range).await
+    }
+
+    /// The open files of which the kernel has got pages that a program can change.
+    pub fn mapped_files(&self) -> Vec<InodeId> {
+        self.shared.files.mapped_files()
+    }
+
+    pub fn can_write(&self, handle: HandleId) -> bool {
+        self.shared.files.handle(handle).is_ok_and(|handle| handle.mode.write)
+    }
+
+    /// The part of [`Client::write`] that accepts the bytes. [`Client::order_append`] must follow.
+    pub async fn write_unordered(
+        &self,
+        handle: HandleId,
+        offset: u64,
+        data: &[u8],
+        kill_privileges: bool,
+    ) -> Result<usize, FsError> {
+        self.shared.files.write(handle, offset, data, kill_privileges).await
+    }
+
+    /// Commits an append if other clients append too, so that their later ones come after it.
+    pub async fn order_append(&self, handle: HandleId) {
+        self.shared.files.order_append(handle).await;
+    }
+
+    /// Like [`Client::read`], for the kernel's page cache.
+    pub async fn read_pages(&self, handle: HandleId, offset: u64, length: usize) -> Result<Bytes, FsError> {
+        self.shared.files.read_pages(handle, offset, length).await
+    }
+
+    /// Writes the bytes that programs have changed in pages from [`Client::read_pages`].
+    pub async fn write_pages(
+        &self,
+        handle: HandleId,
+        offset: u64,
+        pages: &[u8],
+    ) -> Result<Option<MergedPages>, FsError> {
+        self.shared.files.write_pages(handle, offset, pages).await
+    }
+
+    /// Whether the kernel may have pages of the file that a program can change.
+    pub fn has_mapped_pages(&self, handle: HandleId) -> bool {
+        self.shared.files.has_mapped_pages(handle)
+    }
+
+    /// Whether those pages lack a change of another client. The caller then drops them.
+    pub fn take_unshown_change(&self, handle: HandleId) -> bool {
+        self.shared.files.take_unshown_change(handle)
+    }
+
+    /// The last known path of an inode, which may lack its beginning. It is slow.
+    pub fn last_known_path(&self, inode: InodeId) -> String {
+        self.namespace.path(inode)
+    }
+}

@@ -1,0 +1,195 @@
+//! Serves the pages of shared mappings, and merges them with the changes of other clients.
+//!
+//! Not here: the records of what the kernel was given (`state/page_bases.rs`).
+//! Invariant: a page that is written back changes only the bytes that a program has changed in it.
+//! If those are not known, the write fails.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use pando_types::{Extent, FileRange, FsError, InodeId};
+
+use crate::file::Files;
+use crate::file::handle::HandleId;
+use crate::file::open_file::OpenFile;
+use crate::file::state::FileState;
+use crate::file::state::page_bases::{PageBase, PageCopy};
+use crate::memory::budget::{MemoryGrant, Purpose};
+
+/// The budget divided by this may hold copies of pages. Further pages are compared with the
+/// segments that they came from, which costs a read, and fails if those are deleted.
+const COPY_SHARE: u64 = 8;
+
+/// Pages that differ from the file after their write. The kernel should drop them.
+pub struct MergedPages {
+    file: Arc<OpenFile>,
+    copy: Arc<PageCopy>,
+}
+
+impl MergedPages {
+    /// Call it when the kernel has dropped the pages.
+    pub fn forget(self) {
+        self.file.with(|state| state.forget_page_copy(&self.copy));
+    }
+}
+
+fn unknown_base() -> FsError {
+    FsError::unavailable("another client has changed a mapped file, and the earlier content of a page is gone")
+}
+
+/// Takes from `page` the bytes that differ from `base`.
+fn apply_changes(current: &mut [u8], page: &[u8], base: impl Iterator<Item = u8>) {
+    for ((current, byte), base) in current.iter_mut().zip(page).zip(base) {
+        if *byte != base {
+            *current = *byte;
+        }
+    }
+}
+
+/// From the first byte that differs to the last one.
+fn changed_span(old: &[u8], new: &[u8]) -> Range<usize> {
+    let differing = || old.iter().zip(new).map(|(old, new)| old != new);
+    let start = differing().position(|differs| differs).unwrap_or(0);
+    start..differing().rposition(|differs| differs).map_or(0, |last| last + 1)
+}
+
+impl Files {
+    /// See [`crate::Client::read_pages`].
+    pub(crate) async fn read_pages(
+        self: &Arc<Self>,
+        id: HandleId,
+        offset: u64,
+        length: usize,
+    ) -> Result<Bytes, FsError> {
+        let file = self.handle(id)?.file.clone();
+        if !file.query(|state| state.is_mappable) {
+            return self.read(id, offset, length).await;
+        }
+        let range = FileRange { offset, length: length as u64 };
+        let sources = |state: &FileState| Ok((state.version(), state.sources_as_bases(range)?));
+        let (version, mut bases) = self.with_map(&file, sources).await?;
+        let bytes = self.read(id, offset, length).await?;
+        let is_changed = file.query(FileState::version) != version;
+        let has_data = bases.iter().any(|(_, base)| !matches!(base, PageBase::Zeros));
+        if (is_changed || has_data)
+            && let Some(copy) = self.copy_pages(offset, &bytes, is_changed)
+        {
+            let end = offset + bytes.len() as u64;
+            bases = vec![
+                (FileRange::between(offset, end), PageBase::Copied(copy)),
+                (FileRange::between(end, range.end()), PageBase::Zeros),
+            ];
+        }
+        file.with(|state| bases.into_iter().for_each(|(range, base)| state.set_page_base(range, base, version)));
+        Ok(bytes)
+    }
+
+    /// A copy that `is_needed` is made even without memory for it.
+    fn copy_pages(&self, offset: u64, bytes: &[u8], is_needed: bool) -> Option<Arc<PageCopy>> {
+        let length = bytes.len() as u64;
+        let has_room = self.page_copy_bytes.load(Ordering::Relaxed) + length <= self.budget.limit() / COPY_SHARE;
+        let grant = if has_room { self.budget.try_take(Purpose::Buffer, length) } else { None };
+        let grant = grant.or_else(|| is_needed.then(|| MemoryGrant::none(&self.budget)))?;
+        Some(PageCopy::new(offset, bytes.to_vec(), self.page_copy_bytes.clone(), grant))
+    }
+
+    /// See [`crate::Client::write_pages`].
+    pub(crate) async fn write_pages(
+        self: &Arc<Self>,
+        id: HandleId,
+        offset: u64,
+        pages: &[u8],
+    ) -> Result<Option<MergedPages>, FsError> {
+        let file = self.handle(id)?.file.clone();
+        let range = FileRange { offset, length: pages.len() as u64 };
+        // No other client may change the range between its read and its write.
+        let _merging = loop {
+            let merging = file.merging.read().await;
+            if !file.query(|state| self.lacks_lease(state, range)) {
+                break merging;
+            }
+            drop(merging);
+            self.acquire_range(&file, range).await;
+        };
+        let merged = if file.query(FileState::may_have_stale_pages) {
+            let current = Box::pin(self.read_padded(&file, range)).await?;
+            let merged = Box::pin(self.merge(&file, range, current.clone(), pages)).await?;
+            // The rest of the pages may be another client's, if this one has lost its lease.
+            let changed = changed_span(&current, &merged);
+            self.write_leased(id, offset + changed.start as u64, &merged[changed]).await?;
+            Some(merged).filter(|merged| merged != pages)
+        } else {
+            self.write_leased(id, offset, pages).await?;
+            None
+        };
+        let Some(copy) = self.copy_pages(offset, pages, merged.is_some()) else { return Ok(None) };
+        file.with(|state| {
+            if state.has_mapped_pages() || merged.is_some() {
+                state.set_page_base(range, PageBase::Copied(copy.clone()), 0);
+            }
+        });
+        Ok(merged.map(|_| MergedPages { file: file.clone(), copy }))
+    }
+
+    async fn read_padded(self: &Arc<Self>, file: &Arc<OpenFile>, range: FileRange) -> Result<Vec<u8>, FsError> {
+        let mut bytes = self.read_stored(file, None, range.offset, range.length).await?.to_vec();
+        bytes.resize(range.length as usize, 0);
+        Ok(bytes)
+    }
+
+    /// Adds the changes that a program has made in its pages to the file's content in their range.
+    async fn merge(
+        self: &Arc<Self>,
+        file: &Arc<OpenFile>,
+        range: FileRange,
+        mut merged: Vec<u8>,
+        pages: &[u8],
+    ) -> Result<Vec<u8>, FsError> {
+        let bases = file.query(|state| state.page_bases(range));
+        let within = |part: FileRange| (part.offset - range.offset) as usize..(part.end() - range.offset) as usize;
+        let mut at = range.offset;
+        for (part, base) in bases.into_iter().chain([(FileRange::between(range.end(), range.end()), PageBase::Zeros)]) {
+            let unknown = within(FileRange::between(at, part.offset));
+            // Without a base, a page is safe only where it has all that the file has.
+            if merged[unknown.clone()].iter().zip(&pages[unknown.clone()]).any(|(now, page)| *now != 0 && now != page) {
+                return Err(unknown_base());
+            }
+            merged[unknown.clone()].copy_from_slice(&pages[unknown]);
+            let current = &mut merged[within(part)];
+            let page = &pages[within(part)];
+            match base {
+                PageBase::Zeros => apply_changes(current, page, std::iter::repeat(0)),
+                PageBase::Current => current.copy_from_slice(page),
+                PageBase::Copied(copy) => {
+                    apply_changes(current, page, copy.bytes[(part.offset - copy.offset) as usize..].iter().copied());
+                }
+                PageBase::Stored(extent) => {
+                    let segment_offset = extent.segment_offset.wrapping_add(part.offset.wrapping_sub(extent.offset));
+                    let stored = Extent { offset: part.offset, length: part.length, segment_offset, ..extent };
+                    let base = self.fetch_extent(file, stored).await?.ok_or_else(unknown_base)?;
+                    apply_changes(current, page, base.iter().copied());
+                }
+            }
+            at = part.end();
+        }
+        Ok(merged)
+    }
+
+    /// See [`crate::Client::has_mapped_pages`].
+    pub(crate) fn has_mapped_pages(&self, id: HandleId) -> bool {
+        self.handle(id).is_ok_and(|handle| handle.file.query(FileState::has_mapped_pages))
+    }
+
+    /// See [`crate::Client::mapped_files`].
+    pub(crate) fn mapped_files(&self) -> Vec<InodeId> {
+        let files = self.table.all().into_iter();
+        files.filter(|file| file.query(FileState::has_mapped_pages)).map(|file| file.inode).collect()
+    }
+
+    /// See [`crate::Client::take_unshown_change`].
+    pub(crate) fn take_unshown_change(&self, id: HandleId) -> bool {
+        self.handle(id).is_ok_and(|handle| handle.file.with(FileState::take_unshown_change))
+    }
+}

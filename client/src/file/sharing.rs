@@ -1,0 +1,280 @@
+//! Orders this client's reads and writes against those of other clients, by write leases.
+//!
+//! See docs/internals/write-leases.md. Not here: the leased ranges of a file (`state/lease.rs`),
+//! and answering the leader (`sharing/recalls.rs`).
+//!
+//! Invariants:
+//! - A file that only this client uses gets its lease with the request that opens or creates it.
+//! - No write fails for lack of a lease. If the shard does not answer, the commit's guard decides.
+
+pub(super) mod recalls;
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use pando_metaclient::Moment;
+use pando_metaclient::meta::SharedAnswer;
+use pando_metaclient::snapshot_inodes::is_snapshot_inode;
+use pando_types::request::{Content, FileAccess, FileIntent, ShareFile, WriteGrant};
+use pando_types::{Attr, Errno, ErrorKind, FileRange, FsError, InodeId};
+
+use crate::file::Files;
+use crate::file::grants::{GrantMark, SpareLease};
+use crate::file::handle::{HandleId, OpenMode};
+use crate::file::metadata::Metadata;
+use crate::file::open_file::OpenFile;
+use crate::file::state::FileState;
+use crate::file::state::phase::LeaseOrigin;
+
+/// A write to a file without other writers waits this long for a shard that does not answer.
+const SILENT_SHARD_WAIT: Duration = Duration::from_secs(3);
+
+/// The first page of a file that is being opened, and the lease that has come with it.
+pub(super) struct OpeningPage {
+    pub(super) page: Content,
+    lease: Option<(WriteGrant, GrantMark)>,
+    is_shared: bool,
+}
+
+/// Counts a request for a file's lease until it is dropped.
+struct LeaseRequest<'a>(&'a OpenFile);
+
+impl<'a> LeaseRequest<'a> {
+    fn begin(file: &'a OpenFile) -> LeaseRequest<'a> {
+        file.lease_requests.fetch_add(1, Ordering::SeqCst);
+        LeaseRequest(file)
+    }
+}
+
+impl Drop for LeaseRequest<'_> {
+    fn drop(&mut self) {
+        self.0.lease_requests.fetch_sub(1, Ordering::SeqCst);
+    }
+}
+
+fn request(inode: InodeId, intent: FileIntent) -> ShareFile {
+    ShareFile { inode, intent, ticket: None, wants_content: false, is_clean: false, wants_neighbours: false }
+}
+
+fn whole_file(number: u64) -> WriteGrant {
+    WriteGrant { number, range: FileRange::ALL, is_shared: false, is_uninterrupted: true }
+}
+
+impl Files {
+    pub(crate) fn grant_mark(&self) -> GrantMark {
+        self.grants.mark()
+    }
+
+    /// Whether a change of this range must first get a lease.
+    pub(super) fn lacks_lease(&self, state: &FileState, range: FileRange) -> bool {
+        !state.has_lease(range) && self.metadata.has_write_leases()
+    }
+
+    fn has_writer(&self, inode: InodeId) -> bool {
+        self.table.find(inode).is_some_and(|file| file.query(|state| state.writers > 0))
+    }
+
+    /// Returns false if the lease has been recalled or lost since `mark`.
+    fn add_lease(&self, file: &OpenFile, grant: WriteGrant, origin: LeaseOrigin, mark: GrantMark) -> bool {
+        file.with(|state| {
+            let is_valid = self.grants.is_valid(file.inode, mark);
+            if is_valid {
+                state.add_lease(grant, origin);
+            } else {
+                state.note_unused_grant(grant);
+            }
+            is_valid
+        })
+    }
+
+    /// The content map for an open, with all that other clients have written before.
+    pub(super) async fn page_for_open(
+        &self,
+        metadata: &dyn Metadata,
+        inode: InodeId,
+        mode: OpenMode,
+    ) -> Result<OpeningPage, FsError> {
+        let since = metadata.moment();
+        let takes_lease = mode.write && metadata.has_write_leases();
+        let page = match metadata.cached_content(inode).await? {
+            None if !takes_lease => Some(metadata.content(inode, 0).await?),
+            page => page,
+        };
+        if let Some(page) = page.filter(|_| !metadata.is_written_elsewhere(inode, since)) {
+            let spare = if takes_lease { self.grants.take_spare(inode) } else { None };
+            let lease = spare.map(|spare| (whole_file(spare.number), spare.mark));
+            return Ok(OpeningPage { page, lease, is_shared: false });
+        }
+        let intent = match mode {
+            OpenMode { truncate: true, .. } => FileIntent::Write(FileRange::ALL),
+            OpenMode { write: true, .. } => FileIntent::Open { is_certain: !mode.read || mode.append },
+            _ => FileIntent::Read { range: FileRange::ALL, is_writer: self.has_writer(inode) },
+        };
+        let mark = self.grants.mark();
+        // An open file claims its changes first, which `acquire` does.
+        let is_clean = self.table.find(inode).is_none_or(|file| !file.query(FileState::has_placed_changes));
+        let access =
+            metadata.share(ShareFile { wants_content: true, is_clean, ..request(inode, intent) }).await?.access;
+        let page = access.content.ok_or_else(|| FsError::bug("the answer to an open has no content map"))?;
+        let lease = access.grant.filter(|grant| grant.is_uninterrupted).map(|grant| (grant, mark));
+        Ok(OpeningPage { page, lease, is_shared: mode.write && access.is_written_elsewhere })
+    }
+
+    /// Call it after the page is in the file's state.
+    pub(super) fn take_opening_lease(&self, file: &OpenFile, opening: &OpeningPage) {
+        if opening.is_shared {
+            file.with(FileState::mark_shared);
+        }
+        if let Some((grant, mark)) = opening.lease.filter(|_| file.query(|state| state.claim().is_none())) {
+            self.add_lease(file, grant, LeaseOrigin::Shard, mark);
+        }
+    }
+
+    /// Takes the lease that a create has brought, which was sent after `mark`.
+    pub(super) fn take_new_lease(&self, file: &OpenFile, mark: GrantMark) {
+        if self.metadata.has_write_leases() && !self.take_delegated_lease(file) && mark.is_recent() {
+            self.add_lease(file, whole_file(0), LeaseOrigin::Shard, mark);
+        }
+    }
+
+    fn take_delegated_lease(&self, file: &OpenFile) -> bool {
+        let mark = self.grants.mark();
+        self.metadata.delegated_attr(file.inode).is_some()
+            && self.add_lease(file, whole_file(0), LeaseOrigin::Delegation, mark)
+    }
+
+    /// Gets a lease on a range. It may be recalled again before the caller uses it.
+    pub(super) async fn acquire_range(self: &Arc<Self>, file: &Arc<OpenFile>, range: FileRange) {
+        self.acquire(file, file.query(|state| state.intent_to_write(range))).await;
+    }
+
+    /// Asks for a lease. Returns false if the shard wants an append committed at once instead.
+    pub(super) async fn acquire(self: &Arc<Self>, file: &Arc<OpenFile>, intent: FileIntent) -> bool {
+        if self.take_delegated_lease(file) {
+            return true;
+        }
+        let is_append = intent == FileIntent::Append;
+        let mark = self.grants.mark();
+        let request = LeaseRequest::begin(file);
+        let answer = tokio::select! {
+            biased;
+            answer = self.ask_for_lease(file, intent) => answer,
+            () = self.wait_for_silence(file) => Err(FsError::unavailable("the file's shard does not answer")),
+        };
+        match answer {
+            Ok(FileAccess { attr, grant: Some(grant), .. }) if !grant.is_uninterrupted => {
+                file.with(|state| state.decline_lease(grant, &attr));
+                drop(request);
+                // New changes must not share the guard of old ones, which would refuse them all.
+                if !self.commit_for_others(file).await {
+                    self.add_lease(file, grant, LeaseOrigin::Shard, mark);
+                }
+            }
+            Ok(FileAccess { attr, grant: Some(grant), neighbours, .. }) => {
+                file.with(|state| state.observe(&attr));
+                self.add_lease(file, grant, LeaseOrigin::Shard, mark);
+                self.grants.keep_spares(&neighbours, SpareLease { number: grant.number, mark });
+            }
+            Ok(FileAccess { attr, .. }) if is_append => {
+                file.with(|state| {
+                    state.observe(&attr);
+                    state.mark_shared();
+                });
+                return false;
+            }
+            answer => {
+                tracing::debug!(inode = %file.inode, error = ?answer.err(), "a file is written without a lease");
+                self.add_lease(file, whole_file(0), LeaseOrigin::Assumed, self.grants.mark());
+                self.has_unclaimed.store(true, Ordering::Release);
+            }
+        }
+        true
+    }
+
+    async fn ask_for_lease(&self, file: &OpenFile, intent: FileIntent) -> Result<FileAccess, FsError> {
+        self.claim(file).await?;
+        let is_first = file.query(|state| state.last_grant() == 0 && !state.is_shared());
+        let wants_neighbours = is_first && self.grants.follows_neighbour(file.inode);
+        let is_clean = !file.query(FileState::has_placed_changes);
+        let request = ShareFile { is_clean, wants_neighbours, ..request(file.inode, intent) };
+        Ok(self.metadata.share(request).await?.access)
+    }
+
+    /// Completes when a write should go on without its shard. That is a risk in a shared file,
+    /// and no program waits for the write of a mapped page.
+    async fn wait_for_silence(&self, file: &OpenFile) {
+        loop {
+            tokio::time::sleep(SILENT_SHARD_WAIT).await;
+            let should_wait = file.query(|state| state.is_shared() || state.has_mapped_pages());
+            if !should_wait && !self.metadata.is_confirmed(file.inode) {
+                return;
+            }
+        }
+    }
+
+    /// Tells the leader of the file's uncommitted changes, if it may not know of them.
+    async fn claim(&self, file: &OpenFile) -> Result<(), FsError> {
+        let mark = self.grants.mark();
+        let Some(intent) = file.query(FileState::claim) else { return Ok(()) };
+        match self.metadata.share(request(file.inode, intent)).await {
+            Err(error) if error.kind != ErrorKind::User => return Err(error),
+            // The commit reports why the file cannot be written.
+            Err(_) | Ok(_) => {}
+        }
+        file.with(|state| {
+            if self.grants.is_valid(file.inode, mark) {
+                state.mark_claimed();
+            }
+        });
+        Ok(())
+    }
+
+    /// Makes attributes exact that an answer to a request after `since` has brought.
+    pub(crate) async fn exact_attr(&self, metadata: &dyn Metadata, attr: Attr, since: Moment) -> Result<Attr, FsError> {
+        if !metadata.is_written_elsewhere(attr.inode, since) {
+            return Ok(attr);
+        }
+        let intent = FileIntent::Size { is_writer: self.has_writer(attr.inode) };
+        match metadata.share(request(attr.inode, intent)).await {
+            Err(error) if error.errno == Errno::ENOENT => Ok(attr),
+            answer => Ok(answer?.access.attr),
+        }
+    }
+
+    /// Whether no other client can have changed a range without this client's knowledge, because it
+    /// has the range to itself.
+    pub(crate) fn has_alone(&self, id: HandleId, range: FileRange) -> Result<bool, FsError> {
+        let file = &self.handle(id)?.file;
+        Ok(file.query(|state| state.leases_read(range))
+            || is_snapshot_inode(file.inode)
+            || self.metadata.delegated_attr(file.inode).is_some())
+    }
+
+    /// See [`crate::Client::refresh_range`].
+    pub(crate) async fn refresh_range(&self, id: HandleId, range: FileRange) -> Result<Moment, FsError> {
+        let file = self.handle(id)?.file.clone();
+        let intent = FileIntent::Read { range, is_writer: file.query(|state| state.writers > 0) };
+        let SharedAnswer { access, since } = self.metadata.share(request(file.inode, intent)).await?;
+        file.with(|state| state.observe(&access.attr));
+        Ok(since)
+    }
+
+    /// Commits the appended bytes below `end` whose position other clients can still change.
+    pub(super) async fn place_appends(self: &Arc<Self>, file: &Arc<OpenFile>, end: u64) -> Result<(), FsError> {
+        if file.is_clean() || !file.query(|state| state.has_unplaced_appends(end)) || !self.metadata.has_write_leases()
+        {
+            return Ok(());
+        }
+        Box::pin(self.commit(file)).await
+    }
+
+    /// See [`crate::Client::order_append`].
+    pub(crate) async fn order_append(self: &Arc<Self>, id: HandleId) {
+        let Ok(handle) = self.handle(id) else { return };
+        if handle.mode.append && !handle.file.query(|state| state.has_unfinished_append() || state.is_failing()) {
+            // The bytes are accepted, so the next call reports a failure.
+            self.place_appends(&handle.file, u64::MAX).await.ok();
+        }
+    }
+}

@@ -1,0 +1,112 @@
+//! What the kernel's pages of a writable file held before a program could change them.
+//!
+//! The kernel writes a mapped page back whole. Only the bytes that differ from its base were stored
+//! by the program; the others may have been changed by other clients since.
+//! Not here: following the file (`mapped.rs`), reading and merging pages (`file/mapped.rs`).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use pando_types::{Extent, FileRange};
+
+use crate::memory::budget::MemoryGrant;
+
+/// The most ranges with a base, at about 100 bytes each. They cover 32 GiB of random page faults.
+const BASES_MAX: usize = 256 << 10;
+
+/// Where the earlier content of some pages is.
+#[derive(Clone)]
+pub(crate) enum PageBase {
+    Zeros,
+    Copied(Arc<PageCopy>),
+    /// The extent may be larger than the range.
+    Stored(Extent),
+    /// In this client's uncommitted changes, so the file still has it.
+    Current,
+}
+
+/// The bytes of some pages, from `offset` on.
+pub(crate) struct PageCopy {
+    pub(crate) offset: u64,
+    pub(crate) bytes: Vec<u8>,
+    /// The bytes of all copies of the client.
+    total: Arc<AtomicU64>,
+    _grant: MemoryGrant,
+}
+
+impl PageCopy {
+    pub(crate) fn new(offset: u64, bytes: Vec<u8>, total: Arc<AtomicU64>, grant: MemoryGrant) -> Arc<PageCopy> {
+        total.fetch_add(bytes.len() as u64, Ordering::Relaxed);
+        Arc::new(PageCopy { offset, bytes, total, _grant: grant })
+    }
+}
+
+impl Drop for PageCopy {
+    fn drop(&mut self) {
+        self.total.fetch_sub(self.bytes.len() as u64, Ordering::Relaxed);
+    }
+}
+
+pub(super) struct MappedPages {
+    /// The end and the base of each range, by its start.
+    bases: BTreeMap<u64, (u64, PageBase)>,
+    /// While the file has this version, only this client has changed it since the first page.
+    pub(super) own_version: u64,
+    /// The same, since the kernel has last dropped all pages.
+    pub(super) shown_version: u64,
+}
+
+impl PageBase {
+    fn continues(&self, next: &PageBase) -> bool {
+        match (self, next) {
+            (PageBase::Zeros, PageBase::Zeros) | (PageBase::Current, PageBase::Current) => true,
+            (PageBase::Stored(one), PageBase::Stored(other)) => {
+                let position = |extent: &Extent| extent.segment_offset.wrapping_sub(extent.offset);
+                one.segment == other.segment && position(one) == position(other)
+            }
+            _ => false,
+        }
+    }
+}
+
+impl MappedPages {
+    pub(super) fn new(version: u64) -> MappedPages {
+        MappedPages { bases: BTreeMap::new(), own_version: version, shown_version: version }
+    }
+
+    pub(super) fn within(&self, range: FileRange) -> Vec<(FileRange, PageBase)> {
+        let below = self.bases.range(..range.end()).rev().take_while(|(_, (end, _))| *end > range.offset);
+        let clip = |start: u64, end: u64| FileRange::between(start.max(range.offset), end.min(range.end()));
+        let mut bases: Vec<_> = below.map(|(start, (end, base))| (clip(*start, *end), base.clone())).collect();
+        bases.reverse();
+        bases
+    }
+
+    pub(super) fn remove(&mut self, range: FileRange) {
+        while let Some((&start, (end, _))) = self.bases.range(..range.end()).next_back()
+            && *end > range.offset
+        {
+            let (end, base) = self.bases.remove(&start).expect("the range was just found");
+            if end > range.end() {
+                self.bases.insert(range.end(), (end, base.clone()));
+            }
+            if start < range.offset {
+                self.bases.insert(start, (range.offset, base));
+            }
+        }
+    }
+
+    pub(super) fn set(&mut self, range: FileRange, base: PageBase) {
+        if range.length == 0 {
+            return;
+        }
+        self.remove(range);
+        let has_room = self.bases.len() < BASES_MAX;
+        match self.bases.range_mut(..range.offset).next_back() {
+            Some((_, (end, last))) if *end == range.offset && last.continues(&base) => *end = range.end(),
+            _ if has_room => drop(self.bases.insert(range.offset, (range.end(), base))),
+            _ => {}
+        }
+    }
+}

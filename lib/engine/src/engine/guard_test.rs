@@ -1,0 +1,73 @@
+//! Commits with guards: which late ones are refused, and the write history that decides it.
+
+use pando_types::command::{Commit, CommitContent, FileCommit, WriteGuard};
+use pando_types::{Command, Errno, FileRange, InodeId, Reply, SegmentId};
+
+use super::harness_test::{ROOT, World, extent, no_change};
+
+/// Writes ten bytes, and returns the new version.
+fn write(world: &mut World, inode: InodeId, offset: u64, since: u64, is_shared: bool) -> Result<u64, Errno> {
+    let mut segment = world.segment(10);
+    segment.id = SegmentId::new(world.session, inode.slot(), segment.id.sequence);
+    let content = CommitContent::Extents(vec![extent(offset, 10, segment.id, 0)]);
+    let commit = Commit { files: vec![FileCommit { content, ..no_change(inode) }], segments: vec![segment] };
+    run(world, commit, WriteGuard { since: Some(since), is_shared })
+}
+
+/// Writes one of ten inline bytes.
+fn write_inline(world: &mut World, inode: InodeId, offset: u64, since: u64, base: u64) -> Result<u64, Errno> {
+    let punch = vec![FileRange { offset, length: 1 }];
+    let content = CommitContent::Inline(vec![1; 10]);
+    let file = FileCommit { content, punch, size: 10, base: Some(base), ..no_change(inode) };
+    run(world, Commit { files: vec![file], segments: Vec::new() }, WriteGuard { since: Some(since), is_shared: true })
+}
+
+fn run(world: &mut World, commit: Commit, guard: WriteGuard) -> Result<u64, Errno> {
+    match world.run(Command::CommitGuarded(commit, None, vec![Some(guard)])) {
+        Reply::Committed(mut results) => results.remove(0).map(|attr| attr.version),
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn late_commit_is_refused_only_where_another_session_has_written() {
+    let mut world = World::new();
+    let file = world.file(ROOT, "shared");
+    let before = world.write(file, &[(0, 100)]).version;
+    write(&mut world, file, 20, before, true).unwrap();
+    write(&mut world, file, 20, before, true).expect("its own changes do not count");
+    world.session = world.open_session();
+    assert_eq!(write(&mut world, file, 25, before, true), Err(Errno::ESTALE));
+    write(&mut world, file, 30, before, true).unwrap();
+    world.fsck();
+    world.unlink(ROOT, "shared", None);
+    world.run(Command::ReleaseOrphans { inodes: vec![file] });
+    world.lead(Command::Reclaim { inodes: vec![file] });
+    assert_eq!(world.attr(file), None);
+    world.fsck();
+}
+
+#[test]
+fn late_commit_is_refused_after_a_change_without_a_history() {
+    let mut world = World::new();
+    let file = world.file(ROOT, "shared");
+    let before = world.write(file, &[(0, 100)]).version;
+    let recorded = write(&mut world, file, 0, before, true).unwrap();
+    let truncated = world.setattr(file, Default::default(), Some(50)).unwrap().version;
+    assert_eq!(write(&mut world, file, 20, recorded, true), Err(Errno::ESTALE));
+    let unrecorded = write(&mut world, file, 0, truncated, false).unwrap();
+    assert_eq!(write(&mut world, file, 20, truncated, true), Err(Errno::ESTALE));
+    assert!(write(&mut world, file, 20, unrecorded, true).is_ok());
+}
+
+#[test]
+fn inline_content_counts_only_where_it_was_written() {
+    let mut world = World::new();
+    let file = world.file(ROOT, "small");
+    let empty = world.attr(file).unwrap().version;
+    let written = write_inline(&mut world, file, 3, empty, empty).unwrap();
+    world.session = world.open_session();
+    assert_eq!(write_inline(&mut world, file, 3, empty, empty), Err(Errno::EAGAIN));
+    assert_eq!(write_inline(&mut world, file, 3, empty, written), Err(Errno::ESTALE));
+    assert!(write_inline(&mut world, file, 4, empty, written).is_ok());
+}

@@ -1,0 +1,88 @@
+//! Calls about write leases. Not here: which ranges an open file has leased (the crate `client`).
+
+use std::time::{Duration, Instant};
+
+use pando_types::command::{Commit, LoggedObject, WriteGuard};
+use pando_types::request::{ChangeHints, FileAccess, FileIntent, ReturnWrites, ShareFile, SharedFile};
+use pando_types::{Attr, Command, Errno, FsError, InodeId};
+
+use super::Meta;
+use crate::calls::Calls;
+use crate::leases::Moment;
+use crate::sent_commit::SEGMENTS_ENDED;
+
+/// How long a request waits for other clients. Each of them may take 20 s.
+const WAIT_MAX: Duration = Duration::from_secs(300);
+
+pub struct SharedAnswer {
+    pub access: FileAccess,
+    /// The answer counts as that of a request of this moment.
+    pub since: Moment,
+}
+
+#[doc(hidden)]
+impl Meta {
+    /// The same handle, whose changes carry these hints.
+    pub fn with_hints(&self, hints: ChangeHints) -> Meta {
+        Meta { calls: Calls { hints, ..self.calls.clone() } }
+    }
+
+    /// Whether the shard of an inode has answered a recent poll.
+    pub fn is_confirmed(&self, inode: InodeId) -> bool {
+        self.leases().is_confirmed(self.shard(inode))
+    }
+
+    /// Repeats the request until the other clients have answered.
+    pub async fn share_file(&self, mut request: ShareFile) -> Result<SharedAnswer, FsError> {
+        let inode = request.inode;
+        let begun = Instant::now();
+        while begun.elapsed() < WAIT_MAX {
+            if !matches!(request.intent, FileIntent::Size { .. } | FileIntent::Read { .. }) {
+                self.join(inode).await?;
+            }
+            let sent = self.leases().now();
+            let recall_count = self.leases().recall_count();
+            match self.calls.ask(inode.slot(), request.clone()).await? {
+                SharedFile::Waiting(ticket) => request.ticket = Some(ticket),
+                SharedFile::Ready(access) => return Ok(self.accept_access(inode, *access, sent, recall_count)),
+            }
+        }
+        Err(FsError::unavailable("other clients have kept this file for five minutes"))
+    }
+
+    fn accept_access(&self, inode: InodeId, access: FileAccess, sent: Moment, recall_count: u64) -> SharedAnswer {
+        let leases = self.leases();
+        if access.is_written_elsewhere {
+            leases.note_written_elsewhere(&[inode]);
+            return SharedAnswer { access, since: sent };
+        }
+        leases.note_not_written_elsewhere(inode, sent);
+        if !access.has_read_lease {
+            return SharedAnswer { access, since: sent };
+        }
+        // The leader has granted the lease before it read the file, so it covers this very answer.
+        leases.accept_declared(&mut vec![inode], recall_count, |slot| self.connection().router.shard(slot));
+        let now = leases.now();
+        SharedAnswer { access, since: if leases.recall_count() == recall_count { now } else { sent } }
+    }
+
+    pub async fn return_writes(&self, answer: ReturnWrites) -> Result<(), FsError> {
+        self.calls.ask(answer.recall.inode.slot(), answer).await
+    }
+
+    /// Like [`Meta::commit`] or [`Meta::commit_logged`], with one guard for each file.
+    pub async fn commit_guarded(
+        &self,
+        commit: Commit,
+        object: Option<LoggedObject>,
+        guards: Vec<Option<WriteGuard>>,
+    ) -> Result<Vec<Result<Attr, Errno>>, FsError> {
+        let slot = commit.files.first().ok_or(Errno::EINVAL)?.inode.slot();
+        let is_logged = object.is_some();
+        match self.calls.change(slot, Command::CommitGuarded(commit, object, guards)).await {
+            // Nothing was applied, and the sender still has the bytes.
+            Err(error) if is_logged && error.detail == SEGMENTS_ENDED => Err(FsError::user(Errno::EBUSY)),
+            result => result,
+        }
+    }
+}

@@ -1,0 +1,118 @@
+//! Write leases: the right of one client to buffer changes of a byte range.
+//!
+//! See docs/internals/write-leases.md. Invariant: a leader counts every range as leased that its
+//! client may count as leased.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::read::Content;
+use crate::attr::Attr;
+use crate::extent::FileRange;
+use crate::ids::InodeId;
+
+/// A client may open a file under a lease that it has asked for this long ago. After that the
+/// leader drops the lease, unless the client's polls show the file as open.
+pub const UNOPENED_LEASE_TIME: Duration = Duration::from_secs(1);
+/// The most ranges of one lease, and of one claim.
+pub const LEASED_RANGES_MAX: usize = 1024;
+
+/// Has other clients commit what the sender needs of a file, and then reads its attributes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShareFile {
+    pub inode: InodeId,
+    pub intent: FileIntent,
+    /// From an earlier [`SharedFile::Waiting`], so that the request keeps its turn.
+    pub ticket: Option<u64>,
+    /// Whether the answer has the first page of the content map.
+    pub wants_content: bool,
+    /// The sender has no uncommitted changes at offsets, so a new lease covers all that it commits.
+    pub is_clean: bool,
+    /// With a lease it also gets the unused files of the same directory and inode range.
+    pub wants_neighbours: bool,
+}
+
+/// What the sender of a [`ShareFile`] is about to do. With `is_writer` it has the file open for
+/// writing, and so sees a replacement that readers do not see yet.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum FileIntent {
+    /// It needs the exact size.
+    Size { is_writer: bool },
+    /// It needs these bytes, and the size if they reach the end.
+    Read { range: FileRange, is_writer: bool },
+    /// Like `Size`, with a lease on the whole file if no other client has one then. Unless the
+    /// write `is_certain`, no other client's cache is recalled for it.
+    Open { is_certain: bool },
+    /// It needs a lease on this range.
+    Write(FileRange),
+    /// It needs a lease on the whole file, unless other clients append too.
+    Append,
+    /// It has uncommitted changes that it made after version `since`, under a lease that this
+    /// leader may not know. It gets no right to make more.
+    Claim { ranges: Vec<FileRange>, since: u64 },
+}
+
+/// The answer to [`ShareFile`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SharedFile {
+    /// Other clients have not answered yet. Ask again with this ticket.
+    Waiting(u64),
+    Ready(Box<FileAccess>),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileAccess {
+    pub attr: Attr,
+    pub content: Option<Content>,
+    /// `None` for an append means that the client must commit it before the write returns.
+    pub grant: Option<WriteGrant>,
+    /// Further files that are leased as a whole, under the number of `grant`.
+    pub neighbours: Vec<InodeId>,
+    /// Other clients still have write leases on the file.
+    pub is_written_elsewhere: bool,
+    /// The client has a lease on the file's content, which is recalled like that of a directory.
+    pub has_read_lease: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WriteGrant {
+    pub number: u64,
+    /// It contains the wanted range, and mostly more.
+    pub range: FileRange,
+    /// Another client has a lease on the file too, or has lost one with its changes uncommitted.
+    pub is_shared: bool,
+    /// The leader knows that nobody has changed the bytes of the client's uncommitted changes.
+    pub is_uninterrupted: bool,
+}
+
+/// Asks the holder of a write lease to commit, because another client needs the file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WriteRecall {
+    pub inode: InodeId,
+    /// The answer counts for the requests up to this ticket.
+    pub ticket: u64,
+    /// The number of the holder's latest grant, which may still be on its way.
+    pub grant: u64,
+    pub need: RecallNeed,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum RecallNeed {
+    /// The holder commits, unless it is replacing the file. It may keep its lease.
+    Read,
+    /// The same, also if it is replacing the file.
+    ReadByWriter,
+    /// The holder gives this range up.
+    Write(FileRange),
+}
+
+/// Answers a [`WriteRecall`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReturnWrites {
+    pub recall: WriteRecall,
+    /// Ignored if the holder has got another grant since the recall.
+    pub released: FileRange,
+    /// The holder could not commit its changes in that range.
+    pub has_failed: bool,
+}

@@ -1,0 +1,242 @@
+//! The write leases of one shard, by file and by client, and the recalls that wait for a poll.
+//!
+//! A client does not return the lease of a closed file. The leader drops it when the client's polls
+//! no longer show the file as open, so a file with one writer costs no request.
+//! Not here: the rules for one file (`file.rs`). This module is pure.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::time::Duration;
+
+use pando_types::limits::RECALLS_PER_ANSWER_MAX;
+use pando_types::request::{InodeRange, RecallNeed, UNOPENED_LEASE_TIME, WriteRecall};
+use pando_types::{InodeId, SessionId};
+use tokio::time::Instant;
+
+use super::file::{FileWriters, RECENT_TIME};
+use crate::leader::OpenSummary;
+use crate::leader::clients::POLL_TTL;
+
+/// The least time between two searches for a client's closed files, and for gone clients.
+const SWEEP_PAUSE: Duration = Duration::from_millis(500);
+/// The leases of a silent client are remembered this long, so that later writers of its files
+/// record the history that its late commits need.
+const SILENT_TIME_MAX: Duration = Duration::from_secs(600);
+/// A client whose polls do not say which files are open is asked for its leases beyond this many.
+const UNLISTED_LEASES_MAX: usize = 4096;
+
+#[derive(Default)]
+pub(super) struct WriterTable {
+    term: u64,
+    /// The last ticket or grant. The term is in the high bits, so a new leader's are higher.
+    last_number: u64,
+    pub files: HashMap<InodeId, FileWriters>,
+    pub clients: WriterClients,
+    /// The files that are kept only for their recent writer, oldest first.
+    idle: VecDeque<(Instant, InodeId)>,
+    swept: Option<Instant>,
+}
+
+#[derive(Default)]
+pub(super) struct WriterClients(BTreeMap<SessionId, WriterClient>);
+
+struct WriterClient {
+    /// It may have lost some of these leases.
+    files: BTreeSet<InodeId>,
+    recalls: Vec<(InodeId, RecallNeed)>,
+    /// The time of its last poll or grant.
+    seen: Instant,
+    swept: Instant,
+}
+
+impl WriterClients {
+    /// A client that is silent for longer gets a new attachment, which voids its leases.
+    pub fn is_polling(&self, session: SessionId, now: Instant) -> bool {
+        self.0.get(&session).is_some_and(|client| now.saturating_duration_since(client.seen) <= POLL_TTL)
+    }
+
+    pub fn note_grant(&mut self, session: SessionId, file: InodeId, now: Instant) {
+        let new = || WriterClient { files: BTreeSet::new(), recalls: Vec::new(), seen: now, swept: now };
+        let client = self.0.entry(session).or_insert_with(new);
+        client.files.insert(file);
+        client.seen = now;
+    }
+
+    pub fn recall(&mut self, session: SessionId, file: InodeId, need: RecallNeed) {
+        // A waiting request repeats a recall that has found no room.
+        if let Some(client) = self.0.get_mut(&session)
+            && client.recalls.len() < RECALLS_PER_ANSWER_MAX
+            && !client.recalls.contains(&(file, need))
+        {
+            client.recalls.push((file, need));
+        }
+    }
+}
+
+impl WriterTable {
+    /// Forgets the leases of an earlier term, because another leader may have granted them anew.
+    pub fn enter_term(&mut self, term: u64) {
+        if self.term != term {
+            *self = WriterTable { term, last_number: term << 40, ..WriterTable::default() };
+        }
+    }
+
+    pub fn next_number(&mut self) -> u64 {
+        self.last_number += 1;
+        self.last_number
+    }
+
+    pub fn has_issued(&self, ticket: u64) -> bool {
+        (self.term << 40..=self.last_number).contains(&ticket)
+    }
+
+    /// Whether a client other than `session` may have uncommitted changes of a file.
+    pub fn has_other_holder(&self, file: InodeId, session: SessionId, now: Instant) -> bool {
+        let is_other = |holder| holder != session && self.clients.is_polling(holder, now);
+        self.files.get(&file).is_some_and(|writers| writers.sessions().any(is_other))
+    }
+
+    /// Who writes a file: one session, or the leader's id for several. A returned lease counts a
+    /// little longer, because an answer may have been read before its commit.
+    pub fn writer_of(&self, file: InodeId, now: Instant) -> Option<SessionId> {
+        let writers = self.files.get(&file)?;
+        let holders = writers.sessions().filter(|holder| self.clients.is_polling(*holder, now));
+        let mut all = holders.chain(writers.recent_writer(now));
+        let first = all.next()?;
+        Some(if all.all(|other| other == first) { first } else { SessionId::LEADER })
+    }
+
+    /// Removes a file's entry, now or soon, if nothing needs it.
+    pub fn tidy(&mut self, file: InodeId, now: Instant) {
+        match self.files.get(&file).filter(|writers| writers.is_unused()) {
+            Some(writers) if writers.recent_writer(now).is_some() => self.idle.push_back((now, file)),
+            Some(_) => drop(self.files.remove(&file)),
+            None => {}
+        }
+    }
+
+    /// Takes what a poll reports. Returns whether it must be answered at once.
+    pub fn note_poll(&mut self, session: SessionId, summary: Option<&OpenSummary>, now: Instant) -> bool {
+        self.sweep(now);
+        let Some(client) = self.clients.0.get_mut(&session) else { return false };
+        client.seen = now;
+        if now >= client.swept + SWEEP_PAUSE {
+            client.swept = now;
+            match summary {
+                Some(summary) => self.drop_closed(session, summary, now),
+                None => self.recall_surplus(session),
+            }
+        }
+        self.clients.0.get(&session).is_some_and(|client| !client.recalls.is_empty())
+    }
+
+    fn drop_closed(&mut self, session: SessionId, summary: &OpenSummary, now: Instant) {
+        let client = self.clients.0.get_mut(&session).expect("the client has just polled");
+        let is_ended = |file: &InodeId| {
+            let Some(holder) = self.files.get_mut(file).and_then(|writers| writers.holder(session)) else {
+                return true;
+            };
+            summary.after > Some(holder.granted_at + UNOPENED_LEASE_TIME)
+                && summary.ranges.binary_search(&InodeRange::of(*file)).is_err()
+        };
+        let ended: Vec<InodeId> = client.files.extract_if(.., is_ended).collect();
+        if client.files.is_empty() {
+            self.clients.0.remove(&session);
+        }
+        ended.into_iter().for_each(|file| self.remove_holder(file, session, now));
+    }
+
+    fn recall_surplus(&mut self, session: SessionId) {
+        let client = self.clients.0.get_mut(&session).expect("the client has just polled");
+        client.files.retain(|file| self.files.get_mut(file).is_some_and(|writers| writers.holder(session).is_some()));
+        let surplus = client.files.len().saturating_sub(UNLISTED_LEASES_MAX);
+        for file in Vec::from_iter(client.files.iter().copied().take(surplus.min(RECALLS_PER_ANSWER_MAX))) {
+            self.clients.recall(session, file, RecallNeed::Read);
+        }
+    }
+
+    fn remove_holder(&mut self, file: InodeId, session: SessionId, now: Instant) {
+        if let Some(writers) = self.files.get_mut(&file) {
+            writers.remove_holder(session);
+        }
+        self.tidy(file, now);
+    }
+
+    pub fn remove_client(&mut self, session: SessionId, now: Instant) {
+        let files = self.clients.0.remove(&session).map(|client| client.files).unwrap_or_default();
+        files.into_iter().for_each(|file| self.remove_holder(file, session, now));
+    }
+
+    fn sweep(&mut self, now: Instant) {
+        if self.swept.is_some_and(|at| now < at + SWEEP_PAUSE) {
+            return;
+        }
+        self.swept = Some(now);
+        while let Some(&(at, file)) = self.idle.front()
+            && now >= at + RECENT_TIME
+        {
+            self.idle.pop_front();
+            if self.files.get(&file).is_some_and(|writers| writers.is_unused() && writers.recent_writer(now).is_none())
+            {
+                self.files.remove(&file);
+            }
+        }
+        let gone = self.clients.0.iter().filter(|(_, client)| now > client.seen + SILENT_TIME_MAX);
+        for session in Vec::from_iter(gone.map(|(session, _)| *session)) {
+            self.remove_client(session, now);
+        }
+    }
+
+    /// Takes the recalls for one answer. If it is lost, the waiting requests add them again.
+    pub fn take_recalls(&mut self, session: SessionId) -> Vec<WriteRecall> {
+        let Some(client) = self.clients.0.get_mut(&session) else { return Vec::new() };
+        let recall = |(inode, need)| {
+            let grant = self.files.get_mut(&inode)?.holder(session)?.grant;
+            Some(WriteRecall { inode, ticket: self.last_number, grant, need })
+        };
+        std::mem::take(&mut client.recalls).into_iter().filter_map(recall).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pando_types::FileRange;
+
+    use super::*;
+
+    const WRITER: SessionId = SessionId(1);
+    const READER: SessionId = SessionId(2);
+    const OPEN: InodeId = InodeId(1000);
+    const CLOSED: InodeId = InodeId(2000);
+
+    fn table_with_leases(now: Instant) -> WriterTable {
+        let mut table = WriterTable::default();
+        for file in [OPEN, CLOSED] {
+            table.files.entry(file).or_default().grant(WRITER, FileRange::ALL, 1, now);
+            table.clients.note_grant(WRITER, file, now);
+        }
+        table
+    }
+
+    #[test]
+    fn lease_ends_when_a_later_poll_does_not_show_its_file() {
+        let granted = Instant::now();
+        let mut table = table_with_leases(granted);
+        let mut poll = |at| {
+            table.note_poll(WRITER, Some(&OpenSummary { ranges: vec![InodeRange::of(OPEN)], after: Some(at) }), at);
+            [OPEN, CLOSED].map(|file| table.has_other_holder(file, READER, at))
+        };
+        assert_eq!(poll(granted + UNOPENED_LEASE_TIME), [true, true], "the client may yet open it");
+        assert_eq!(poll(granted + 2 * UNOPENED_LEASE_TIME), [true, false]);
+        assert_eq!(table.files.len(), 1);
+    }
+
+    #[test]
+    fn silent_client_is_ignored_by_readers_and_later_forgotten() {
+        let granted = Instant::now();
+        let mut table = table_with_leases(granted);
+        assert_eq!(table.writer_of(OPEN, granted + POLL_TTL), Some(WRITER));
+        assert_eq!(table.writer_of(OPEN, granted + 2 * POLL_TTL), None);
+        table.note_poll(READER, None, granted + 2 * SILENT_TIME_MAX);
+        assert!(table.files.is_empty() && table.clients.0.is_empty());
+    }
+}

@@ -1,0 +1,103 @@
+//! The requests about write leases, and the note in each answer of the files that others write.
+//!
+//! Not here: granting and recalling (`leader/writers.rs`).
+
+use pando_types::caller::Caller;
+use pando_types::request::{
+    Answer, Content, CopyBody, FileAccess, GetAttr, InodeRead, InodeRef, Located, NameRead, Partial, Query,
+    ReadContent, Response, ReturnWrites, ShareFile, SharedFile,
+};
+use pando_types::{Attr, Errno, FeatureLevel, FileKind, FsError, InodeId, MapEpoch, Reply, SessionId};
+
+use super::file::read_inode;
+use crate::leader::writers::{Granted, Sharing};
+use crate::node::LocalNode;
+
+pub(super) async fn share(
+    node: &LocalNode,
+    caller: &Caller,
+    epoch: MapEpoch,
+    request: ShareFile,
+) -> Result<SharedFile, FsError> {
+    let inode = request.inode;
+    let leader = node.route(epoch, inode)?;
+    if node.cluster.level.present() < FeatureLevel::WRITE_LEASES {
+        return Err(Errno::EOPNOTSUPP.into());
+    }
+    let Granted { grant, neighbours, has_read_lease } = match leader.share_file(caller.session, &request).await? {
+        Sharing::Waiting(ticket) => return Ok(SharedFile::Waiting(ticket)),
+        Sharing::Ready(granted) => granted,
+    };
+    // Before the read, so that it has all that a writer which has left meanwhile has committed.
+    let is_written_elsewhere = leader.has_other_writer(inode, caller.session);
+    let query: Query = if request.wants_content { ReadContent { offset: 0 }.into() } else { GetAttr.into() };
+    let answer = read_inode(node, caller, epoch, InodeRead { inode, snapshot: None, query }).await?;
+    let (attr, content) = if request.wants_content {
+        let content = Content::from_response(answer)?;
+        (content.attr.clone(), Some(content))
+    } else {
+        (Partial::<Attr>::from_response(answer)?.own, None)
+    };
+    Ok(SharedFile::Ready(Box::new(FileAccess {
+        attr,
+        content,
+        grant,
+        neighbours,
+        is_written_elsewhere,
+        has_read_lease,
+    })))
+}
+
+pub(super) async fn take_return(
+    node: &LocalNode,
+    caller: &Caller,
+    epoch: MapEpoch,
+    request: ReturnWrites,
+) -> Result<(), FsError> {
+    node.route(epoch, request.recall.inode)?.return_writes(caller.session, &request);
+    Ok(())
+}
+
+/// The live files in an answer whose attributes other clients may be changing.
+pub(super) fn written_elsewhere(node: &LocalNode, session: SessionId, answer: &Response) -> Vec<InodeId> {
+    let mut files = files_in(answer);
+    let Some(local) = files.first().and_then(|file| node.replica_with(*file)) else { return Vec::new() };
+    // An open must also wait for the clients that have yet to tell a new leader of their changes.
+    if !matches!(answer, Response::Content(_)) || !local.may_have_old_leases() {
+        local.retain_written_elsewhere(&mut files, session);
+    }
+    files
+}
+
+fn files_in(answer: &Response) -> Vec<InodeId> {
+    let mut files = Vec::new();
+    let mut add = |attr: &Attr| {
+        if attr.kind == FileKind::File {
+            files.push(attr.inode);
+        }
+    };
+    match answer {
+        Response::Attr(Partial { own: attr, .. })
+        | Response::Located(Located::Inode(InodeRef::Here(attr)))
+        | Response::Reply(Reply::Inode(attr)) => add(attr),
+        Response::Content(content) => add(&content.attr),
+        Response::Directory(page) => page.own.entries.iter().flat_map(|entry| &entry.attr).for_each(add),
+        Response::Names(names) => {
+            for name in names {
+                if let NameRead::Found(found) = name {
+                    add(&found.attr);
+                }
+            }
+        }
+        Response::Copies(answer) => {
+            for copy in answer.copies.iter().flatten() {
+                add(&copy.attr);
+                if let CopyBody::Entries { entries, .. } = &copy.body {
+                    entries.iter().flat_map(|entry| &entry.attr).for_each(&mut add);
+                }
+            }
+        }
+        _ => {}
+    }
+    files
+}

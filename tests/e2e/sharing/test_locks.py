@@ -1,0 +1,124 @@
+"""File locks that programs on several mounts wait for, and databases that need shared memory."""
+
+import errno
+import fcntl
+import os
+import socket
+import sqlite3
+import time
+
+import pytest
+
+from .ranks import metadata_requests, run_ranks
+
+
+def under_flock(path, kind, call):
+    with path.open("a+b" if kind == fcntl.LOCK_EX else "rb", buffering=0) as file:
+        fcntl.flock(file, kind)
+        result = call(file)
+        fcntl.flock(file, fcntl.LOCK_UN)
+        return result
+
+
+def test_ranks_meet_although_shared_locks_always_overlap(nodes):
+    ranks = 32
+
+    def size(file):
+        return file.seek(0, os.SEEK_END)
+
+    def meet(rank, node, barrier):
+        barrier()
+        time.sleep(0.03 * rank)
+        under_flock(node / "store", fcntl.LOCK_EX, lambda file: file.write(b"x"))
+        while under_flock(node / "store", fcntl.LOCK_SH, size) < ranks:
+            time.sleep(0.01)
+
+    run_ranks(meet, nodes[:2] * (ranks // 2))
+
+
+def test_shared_locks_of_two_mounts_need_no_requests(mounts, nodes):
+    (nodes[0] / "store").touch()
+
+    files = [(node / "store").open() for node in nodes[:2]]
+
+    def lock_in_turns(times):
+        for file in files * times:
+            fcntl.flock(file, fcntl.LOCK_SH)
+            fcntl.flock(file, fcntl.LOCK_UN)
+
+    lock_in_turns(3)
+    before = sum(map(metadata_requests, mounts[:2]))
+    lock_in_turns(200)
+    assert sum(map(metadata_requests, mounts[:2])) - before < 10
+    for file in files:
+        file.close()
+    with (nodes[0] / "store").open() as reader, (nodes[1] / "store").open() as writer:
+        fcntl.flock(reader, fcntl.LOCK_SH)
+        with pytest.raises(BlockingIOError):
+            fcntl.flock(writer, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+
+def test_waiters_get_an_exclusive_lock_in_the_order_of_their_arrival(nodes):
+    def queue_up(rank, node, barrier):
+        barrier()
+        time.sleep(0.3 * rank)
+
+        def hold(file):
+            time.sleep(2.2 if rank == 0 else 0)
+            file.write(b"%d" % rank)
+
+        under_flock(node / "order", fcntl.LOCK_EX, hold)
+
+    run_ranks(queue_up, [nodes[0], *nodes[1:] * 3])
+    assert (nodes[0] / "order").read_text() == "0123456"
+
+
+def test_sqlite_in_wal_mode_is_refused_on_a_second_mount_until_the_first_closes_it(mounts, nodes):
+    def insert(node):
+        database = sqlite3.connect(node / "results.db", isolation_level=None)
+        try:
+            database.execute("pragma journal_mode=wal")
+            database.execute("create table if not exists results (value)")
+            database.execute("insert into results values (1)")
+        except sqlite3.Error:
+            database.close()
+            raise
+        return database
+
+    first = insert(nodes[0])
+    with pytest.raises(sqlite3.OperationalError):
+        insert(nodes[1])
+    line = next(line for line in mounts[1].output().splitlines() if "WAL" in line)
+    assert "results.db" in line
+    assert socket.gethostname() in line
+    first.execute("insert into results values (1)")
+    first.close()
+    second = insert(nodes[1])
+    assert second.execute("select count(*) from results").fetchone() == (3,)
+    second.close()
+
+
+def test_only_the_first_mount_writes_a_database_that_is_locked_like_lmdb(mounts, nodes):
+    def open_database(node):
+        lock = (node / "lock.mdb").open("a+b")
+        try:
+            fcntl.lockf(lock, fcntl.LOCK_EX | fcntl.LOCK_NB, 1)
+        except OSError:
+            fcntl.lockf(lock, fcntl.LOCK_SH, 1)
+        data = (node / "data.mdb").open("a+b", buffering=0)
+        fcntl.lockf(lock, fcntl.LOCK_SH, 1)
+        return lock, data
+
+    first = open_database(nodes[0])
+    second = open_database(nodes[1])
+    first[1].write(b"first")
+    assert os.pread(second[1].fileno(), 9, 0) == b"first"
+    with pytest.raises(OSError, match=os.strerror(errno.EIO)):
+        second[1].write(b"second")
+    assert "data.mdb" in mounts[1].output()
+    for file in first + second:
+        file.close()
+    again = open_database(nodes[1])
+    again[1].write(b"second")
+    for file in again:
+        file.close()

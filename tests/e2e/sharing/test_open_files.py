@@ -1,0 +1,182 @@
+"""Programs on several mounts that have one file open at the same time."""
+
+import errno
+import mmap
+import os
+import subprocess
+import time
+from contextlib import suppress
+from pathlib import Path
+
+import harness
+import pytest
+
+from .ranks import metadata_requests, run_ranks
+
+
+@pytest.mark.parametrize("append", [0, os.O_APPEND])
+def test_truncation_spares_what_another_mount_writes_after_it(nodes, append):
+    (nodes[0] / "out").write_bytes(b"old" * 100_000)
+    first = os.open(nodes[0] / "out", os.O_WRONLY | os.O_TRUNC | append)
+    os.write(first, b"A" * 10)
+    second = os.open(nodes[1] / "out", os.O_WRONLY | append)
+    os.pwrite(second, b"B" * 10, 10)
+    os.close(second)
+    os.close(first)
+    assert (nodes[2] / "out").read_bytes() == b"A" * 10 + b"B" * 10
+
+
+def test_reader_does_not_break_a_replacement(nodes):
+    (nodes[0] / "model").write_bytes(b"old")
+    with (nodes[0] / "model").open("wb", buffering=0) as model:
+        for part in (b"header", bytes(range(256)), b"a last line\n"):
+            model.write(part)
+            time.sleep(0.6)
+            assert [(node / "model").read_bytes() for node in nodes[1:]] == [b"old", b"old"]
+    assert (nodes[1] / "model").read_bytes().startswith(b"header")
+
+
+def test_log_that_replaces_an_old_one_can_be_followed(nodes):
+    (nodes[0] / "log").write_text("the last run\n")
+    with (nodes[0] / "log").open("w", buffering=1) as log:
+        log.write("step 1\n")
+        time.sleep(1.1)
+        with (nodes[1] / "log").open() as follower:
+            assert follower.read() == "step 1\n"
+            log.write("step 2\n")
+            assert follower.read() == "step 2\n"
+
+
+def test_follower_on_a_mount_that_appends_gets_each_line_once(nodes):
+    def append(rank, node, barrier):
+        seen = b""
+        with (node / "log").open("ab", 0) as log, (node / "log").open("rb", 0) as follower:
+            barrier()
+            for step in range(200):
+                log.write(b"rank %d step %d\n" % (rank, step))
+                seen += follower.read()
+            barrier()
+            return seen + follower.read()
+
+    seen = run_ranks(append, nodes)
+    whole = (nodes[0] / "log").read_bytes()
+    assert len(set(whole.splitlines())) == 600
+    assert seen == [whole] * 3
+
+
+def test_mapped_file_is_complete_once_its_writer_has_unmapped_it(nodes):
+    for number in range(20):
+        with (nodes[0] / f"array-{number}").open("w+b") as file:
+            file.truncate(100_000)
+            array = mmap.mmap(file.fileno(), 0)
+        array[:] = b"x" * 100_000
+        array.close()
+        assert (nodes[1] / f"array-{number}").read_bytes() == b"x" * 100_000
+
+
+def test_ranks_write_more_ranges_than_the_write_history_holds(nodes):
+    def write_columns_and_header(rank, directory, barrier):
+        for run in range(3):
+            file = os.open(directory / "table", os.O_RDWR | os.O_CREAT)
+            for cell in range(rank, 1200, 3):
+                os.pwrite(file, b"%08d" % cell, 300 + 8 * cell)
+            barrier()
+            os.pwrite(file, b"%d" % run * 100, 100 * rank)
+            barrier()
+            os.close(file)
+
+    run_ranks(write_columns_and_header, nodes)
+    cells = b"".join(b"%08d" % cell for cell in range(1200))
+    assert (nodes[0] / "table").read_bytes() == b"2" * 300 + cells
+
+
+@pytest.mark.parametrize("restart", ["replace", "crash"])
+def test_dirty_page_from_before_a_take_over_overwrites_no_other_mount(cluster, nodes, restart):
+    mount = cluster.mount_at(cluster.folder / restart)
+    (nodes[0] / "array").write_bytes(b"." * 12)
+    file = os.open(mount.point / nodes[0].name / "array", os.O_RDWR)
+    array = mmap.mmap(file, 0)
+    array[:4] = b"AAAA"
+    with (nodes[1] / "array").open("r+b") as other:
+        os.pwrite(other.fileno(), b"BBBB", 8)
+    if restart == "replace":
+        worker = mount.serving_pid
+        harness.under_test().run("mount", "--replace", mount.point)
+        mount.wait_for_successor(worker)
+        array.flush()
+        assert (nodes[2] / "array").read_bytes() == b"AAAA....BBBB"
+    else:
+        mount.crash()
+        with pytest.raises(OSError, match=os.strerror(errno.EIO)):
+            array.flush()
+        assert (nodes[2] / "array").read_bytes()[8:] == b"BBBB"
+    mount.kill()
+    with suppress(OSError):
+        array.close()
+    with suppress(OSError):
+        os.close(file)
+
+
+@pytest.mark.parametrize("size", [0, 300, 200_000])
+def test_frozen_writer_delays_others_briefly_and_overwrites_nothing(cluster, nodes, size):
+    frozen = cluster.mount_at(cluster.folder / f"frozen-{size}")
+    names = ["overlapping", "apart"]
+    for name in names:
+        (nodes[0] / name).write_bytes(b"." * size)
+    files = [os.open(frozen.point / nodes[0].name / name, os.O_WRONLY) for name in names]
+    for file in files:
+        os.pwrite(file, b"early", 0)
+    frozen.pause()
+    try:
+        for name, offset in zip(names, [0, 100], strict=True):
+            with (nodes[1] / name).open("r+b") as file:
+                os.pwrite(file.fileno(), b"later", offset)
+    finally:
+        frozen.resume()
+    with pytest.raises(OSError, match=os.strerror(errno.EIO)):
+        os.close(files[0])
+    os.close(files[1])
+    assert (nodes[2] / "overlapping").read_bytes()[:5] == b"later"
+    apart = (nodes[2] / "apart").read_bytes()
+    assert (apart[:5], apart[100:105]) == (b"early", b"later")
+    frozen.kill()
+
+
+def test_file_of_one_mount_costs_no_request_for_its_lease(mounts, nodes):
+    paths = [nodes[0] / f"file-{number}" for number in range(300)]
+    os.listdir(nodes[1])
+
+    def requests_for(work):
+        before = metadata_requests(mounts[0])
+        for path in paths:
+            work(path)
+        return (metadata_requests(mounts[0]) - before) / len(paths)
+
+    def update(path):
+        with path.open("r+b", buffering=0) as file:
+            for offset in range(20):
+                os.pwrite(file.fileno(), os.pread(file.fileno(), 1, offset + 1), offset)
+
+    # Without write leases, each of these costs three requests.
+    assert requests_for(lambda path: path.write_text("a" * 50)) < 3.2
+    time.sleep(2.5)
+    requests_for(lambda path: path.read_text())
+    assert requests_for(lambda path: path.write_text("b" * 50)) < 3.2
+    assert requests_for(update) < 3.2
+
+
+def test_overlay_can_have_its_upper_layer_on_a_mount(nodes, tmp_path):
+    if os.geteuid() != 0 or "overlay" not in Path("/proc/filesystems").read_text():
+        pytest.skip("needs root and overlayfs")
+    for layer in ("lower", "upper", "work"):
+        (nodes[0] / layer).mkdir()
+    (nodes[0] / "lower/old").write_text("text")
+    options = ",".join(f"{layer}dir={nodes[0] / layer}" for layer in ("lower", "upper", "work"))
+    subprocess.run(["mount", "-t", "overlay", "-o", options, "overlay", tmp_path], check=True)
+    try:
+        (tmp_path / "old").rename(tmp_path / "new")
+        assert os.listdir(tmp_path) == ["new"]
+    finally:
+        subprocess.run(["umount", tmp_path], check=True)
+    assert sorted(os.listdir(nodes[1] / "upper")) == ["new", "old"]
+    assert (nodes[1] / "upper/old").is_char_device()
