@@ -27,6 +27,8 @@ ROUNDS_MAX = 5
 SHARDS = 2
 LOAD = "load"
 LOCKS = "locks"
+# A mount of the release sees only what is committed. A newer one would have the writer commit.
+OBSERVER = ROOT / "observer"
 STAGED_BYTES = 5_000_000
 # A create in a delegated directory takes less than a millisecond.
 CREATE_SECONDS_MAX = 2
@@ -43,6 +45,7 @@ def run(old: str, new: str, servers: str, distance: str, seed: str) -> None:
     traffic = Traffic(other / LOAD, seed)
 
     cluster.program = programs["old"]
+    cluster.mount_at(OBSERVER)
     for number in range(1, ROUNDS_MAX + 1):
         replacement = Replacement(cluster, programs["new"], other / f"round-{number}")
         unproven = replacement.run_under_load(traffic)
@@ -67,6 +70,7 @@ class Replacement:
         self._cluster = cluster
         self._new = new
         self._other = other
+        self._saved = OBSERVER / other.name
         for name in (PLAIN, STAGED, LOCKS):
             (other / name).mkdir(parents=True)
         self._mount = cluster.mount_service(
@@ -129,9 +133,9 @@ class Replacement:
 
         # A change that is unsaved now was unsaved at the hand-over.
         linked = [file for file in files if file.is_linked]
-        unproven += [file.name for file in linked if not file.is_unsaved(self._other)]
+        unproven += [file.name for file in linked if not file.is_unsaved(self._saved)]
         self._continue_and_close(continued, closed)
-        wait_until("the write-back of a file that stays open", lambda: log.is_saved(self._other))
+        wait_until("the write-back of a file that stays open", lambda: log.is_saved(self._saved))
         log.close()
         for file in linked:
             require(file.is_saved(self._other), f"another mount reads {file.name} differently")
@@ -145,7 +149,7 @@ class Replacement:
         for file in closed.files:
             if file.is_linked:
                 file.close()
-                require(file.is_saved(self._other), f"the close has not saved {file.name}")
+                require(file.is_saved(self._saved), f"the close has not saved {file.name}")
             else:
                 self._unlinked.append(file)
         for file in continued.files:
