@@ -24,6 +24,8 @@ pub(crate) struct WaitingThreads(SyncSender<Work>);
 impl WaitingThreads {
     /// `devices` are the descriptors to which notifications are written.
     pub(crate) fn start(devices: [RawFd; 2]) -> io::Result<WaitingThreads> {
+        // A waker that is dropped there must not be the last owner of the runtime's descriptors.
+        std::mem::forget(tokio::runtime::Handle::try_current());
         let (sender, queue) = mpsc::sync_channel::<Work>(QUEUE_MAX);
         let pool = tokio::runtime::Builder::new_current_thread().thread_name("pando-notify").build()?;
         std::thread::Builder::new().name("pando-notify".into()).spawn(move || {
@@ -81,5 +83,25 @@ mod tests {
         threads.spawn(Box::new(move || sender.send(SigSet::thread_get_mask().unwrap()).unwrap()));
         let mask = masks.recv().unwrap();
         assert!([Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP].into_iter().all(|signal| mask.contains(signal)));
+    }
+
+    #[test]
+    fn work_that_outlives_its_runtime_closes_none_of_its_descriptors() {
+        // The runtime frees its callbacks together with its descriptors.
+        let (alive, freed) = mpsc::sync_channel::<()>(1);
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        let runtime = builder.enable_io().on_thread_park(move || drop(alive.clone())).build().unwrap();
+        drop(builder);
+        let threads = runtime.block_on(async { WaitingThreads::start([1, 2]).unwrap() });
+        let task = runtime.spawn(std::future::poll_fn(|context| std::task::Poll::Ready(context.waker().clone())));
+        let waker = runtime.block_on(task).unwrap();
+        drop(runtime);
+        let (sender, ended) = mpsc::sync_channel(1);
+        threads.spawn(Box::new(move || {
+            waker.wake();
+            sender.send(()).unwrap();
+        }));
+        ended.recv().unwrap();
+        assert_eq!(freed.try_recv(), Err(mpsc::TryRecvError::Empty));
     }
 }
