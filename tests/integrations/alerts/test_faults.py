@@ -75,9 +75,13 @@ def start_cluster(folder, stack):
         harness.run("cert", role, folder / "ca", folder / role)
     variables = {"PANDO_TLS": str(folder / "admin"), "PANDO_TIME_SCALE": "4"}
     pando = harness.Cluster(folder, harness.under_test(variables))
-    (folder / "node-4").mkdir()
-    tool("mount", "-t", "tmpfs", "-o", "size=256M,mode=700", "disk", folder / "node-4")
-    stack.callback(tool, "umount", "--lazy", folder / "node-4")
+    # On the host's disk, an alert would depend on its free space.
+    for node in SERVERS:
+        disk = folder / f"node-{node}"
+        disk.mkdir()
+        size = "256M" if node == 4 else "8G"
+        tool("mount", "-t", "tmpfs", "-o", f"size={size},mode=700", "disk", disk)
+        stack.callback(tool, "umount", "--lazy", disk)
     stack.callback(pando.kill)
     for node, address in SERVERS.items():
         pando.add_node("--tls", folder / "node", "--http", address)
