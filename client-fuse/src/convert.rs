@@ -10,11 +10,10 @@ use pando_types::file_lock::Lock;
 use pando_types::{Attr, Errno, FileKind, FsError, Timestamp};
 use pando_vfs::{Caching, EntryReply, KernelRequestHeader, ThreadId};
 
-/// `st_blksize` of an empty file. Python and C size their buffers by it, and each full buffer is a
-/// request. A killed program loses up to this much of its output.
-const WRITE_BLOCK_BYTES: u32 = 64 << 10;
-/// `st_blksize` of a file with content, as on ext4. A buffered read of one sample reads this much.
-const READ_BLOCK_BYTES: u32 = 4 << 10;
+/// `st_blksize`, by which Python and C size their buffers. Each full buffer is a request, so less
+/// slows down streams. With more, a sample would fetch more than its checksum blocks, and a killed
+/// program would lose more of its output.
+const BLOCK_BYTES: u32 = 64 << 10;
 
 pub(crate) fn header(request: &Request) -> KernelRequestHeader {
     KernelRequestHeader {
@@ -42,7 +41,7 @@ pub(crate) fn file_attr(attr: &Attr) -> FileAttr {
         uid: attr.uid,
         gid: attr.gid,
         rdev: attr.rdev,
-        blksize: if attr.kind == FileKind::File && attr.size > 0 { READ_BLOCK_BYTES } else { WRITE_BLOCK_BYTES },
+        blksize: BLOCK_BYTES,
         flags: 0,
     }
 }
@@ -68,7 +67,7 @@ pub(crate) fn dot_attr(ino: INodeNo) -> FileAttr {
         uid: 0,
         gid: 0,
         rdev: 0,
-        blksize: WRITE_BLOCK_BYTES,
+        blksize: BLOCK_BYTES,
         flags: 0,
     }
 }

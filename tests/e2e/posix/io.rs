@@ -180,12 +180,12 @@ fn fsync_of_files_and_directories_succeeds() {
 }
 
 #[test]
-fn block_size_is_small_for_a_file_with_content() {
+fn block_size_is_the_same_for_new_files_and_for_appends() {
     let test_dir = TestDir::new("blksize");
     fs::write(test_dir.path("file"), seeded(1, 1 << 20)).unwrap();
     let meta = fs::metadata(test_dir.path("file")).unwrap();
     if !test_dir.is_plain() {
-        assert_eq!(meta.blksize(), 4 << 10);
+        assert_eq!(meta.blksize(), 64 << 10);
         assert_eq!(fs::File::create(test_dir.path("empty")).unwrap().metadata().unwrap().blksize(), 64 << 10);
     }
     assert!(meta.blocks() * 512 >= 1 << 20, "du would show too little");
