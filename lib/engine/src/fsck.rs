@@ -173,6 +173,7 @@ impl<'v, V: View> Check<'v, V> {
             KeyKind::OrphanIndex => self.orphan_index(key)?,
             KeyKind::FileLock => self.file_lock(InodeId(id), value)?,
             KeyKind::WriteHistory => self.write_history(InodeId(id), value)?,
+            KeyKind::WrittenRange => self.written_range(InodeId(id), value)?,
             KeyKind::State | KeyKind::Applied => {}
             KeyKind::Session => self.session(rest, value)?,
             KeyKind::OpResult => self.op_result(rest, value)?,

@@ -59,6 +59,7 @@ pub mod staged;
 pub mod usage;
 pub mod uses;
 pub mod write_history;
+pub mod written_range;
 pub mod xattr;
 
 /// The slot part of keys of shard records; not a slot of inodes.
@@ -123,8 +124,10 @@ pub enum KeyKind {
     Damage = 0x32,
     /// A file below a directory that may be damaged.
     DamageMark = 0x33,
-    /// Who has last changed which ranges of a file.
+    /// The versions of a file that its written ranges cover.
     WriteHistory = 0x34,
+    /// Who has last changed a range of a file.
+    WrittenRange = 0x35,
     /// Clock, generation, session counter and totals of a shard.
     State = 0x40,
     /// The mark of the last applied batch.
@@ -175,7 +178,7 @@ pub enum KeyKind {
 
 impl KeyKind {
     /// Every kind, in key order.
-    pub const ALL: [KeyKind; 50] = {
+    pub const ALL: [KeyKind; 51] = {
         use KeyKind::*;
         [
             Counter,
@@ -205,6 +208,7 @@ impl KeyKind {
             Damage,
             DamageMark,
             WriteHistory,
+            WrittenRange,
             State,
             Applied,
             Session,
@@ -277,6 +281,7 @@ impl KeyKind {
             KeyKind::Damage => Format::Damage,
             KeyKind::DamageMark => Format::DamageMark,
             KeyKind::WriteHistory => Format::WriteHistory,
+            KeyKind::WrittenRange => Format::WrittenRange,
             KeyKind::Logged => Format::LoggedSegment,
             KeyKind::AccessKey => Format::AccessKey,
             KeyKind::SlotLink => Format::SlotLink,
@@ -385,8 +390,8 @@ mod tests {
             bytes,
             [
                 0x10, 0x11, 0x12, 0x13, 0x1e, 0x1f, 0x20, 0x21, 0x22, 0x23, 0x24, 0x25, 0x26, 0x27, 0x28, 0x29, 0x2a,
-                0x2b, 0x2c, 0x2d, 0x2e, 0x2f, 0x30, 0x31, 0x32, 0x33, 0x34, 0x40, 0x41, 0x42, 0x43, 0x47, 0x48, 0x49,
-                0x4a, 0x4b, 0x4c, 0x4d, 0x4e, 0x4f, 0x50, 0x58, 0x59, 0x5a, 0x5b, 0x5c, 0x5d, 0x5e, 0x5f, 0x60
+                0x2b, 0x2c, 0x2d, 0x2e, 0x2f, 0x30, 0x31, 0x32, 0x33, 0x34, 0x35, 0x40, 0x41, 0x42, 0x43, 0x47, 0x48,
+                0x49, 0x4a, 0x4b, 0x4c, 0x4d, 0x4e, 0x4f, 0x50, 0x58, 0x59, 0x5a, 0x5b, 0x5c, 0x5d, 0x5e, 0x5f, 0x60
             ],
             "byte values are never reused"
         );

@@ -74,7 +74,7 @@ def test_mapped_file_is_complete_once_its_writer_has_unmapped_it(nodes):
         assert (nodes[1] / f"array-{number}").read_bytes() == b"x" * 100_000
 
 
-def test_ranks_write_more_ranges_than_the_write_history_holds(nodes):
+def test_ranks_write_the_columns_of_a_table_again_and_again(nodes):
     def write_columns_and_header(rank, directory, barrier):
         for run in range(3):
             file = os.open(directory / "table", os.O_RDWR | os.O_CREAT)

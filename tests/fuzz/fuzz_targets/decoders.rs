@@ -185,6 +185,10 @@ fn value(kind: KeyKind, bytes: &[u8]) {
         KeyKind::Intent => round_trip!(bytes, intent::decode, |locks: &Vec<_>| intent::encode(locks)),
         KeyKind::Decided => round_trip!(bytes, intent::decode_decided, intent::encode_decided),
         KeyKind::FileLock => round_trip!(bytes, FileLocks::decode, FileLocks::encode),
+        KeyKind::WrittenRange => {
+            use pando_engine::keys::written_range::WrittenRange;
+            round_trip!(bytes, WrittenRange::decode, WrittenRange::encode)
+        }
         KeyKind::WriteHistory => {
             use pando_engine::keys::write_history::WriteHistory;
             round_trip!(bytes, WriteHistory::decode, WriteHistory::encode)

@@ -1,6 +1,7 @@
 //! Commits with guards: which late ones are refused, and the write history that decides it.
 
 use pando_types::command::{Commit, CommitContent, FileCommit, WriteGuard};
+use pando_types::limits::EXTENTS_PER_RECLAIM_MAX;
 use pando_types::{Command, Errno, FileRange, InodeId, Reply, SegmentId};
 
 use super::harness_test::{ROOT, World, extent, no_change};
@@ -70,4 +71,43 @@ fn inline_content_counts_only_where_it_was_written() {
     assert_eq!(write_inline(&mut world, file, 3, empty, empty), Err(Errno::EAGAIN));
     assert_eq!(write_inline(&mut world, file, 3, empty, written), Err(Errno::ESTALE));
     assert!(write_inline(&mut world, file, 4, empty, written).is_ok());
+}
+
+#[test]
+fn history_is_exact_for_more_ranges_than_one_reclaim_removes() {
+    let mut world = World::new();
+    let file = world.file(ROOT, "rows");
+    let before = world.write(file, &[(0, 100)]).version;
+    let rows = Vec::from_iter(0..=EXTENTS_PER_RECLAIM_MAX as u64);
+    for rows in rows.chunks(500) {
+        let punch = rows.iter().map(|row| FileRange { offset: 20 * row, length: 10 }).collect();
+        let commit = Commit { files: vec![FileCommit { punch, ..no_change(file) }], segments: Vec::new() };
+        run(&mut world, commit, WriteGuard { since: None, is_shared: true }).unwrap();
+    }
+    world.session = world.open_session();
+    for row in rows.iter().step_by(500) {
+        assert_eq!(write(&mut world, file, 20 * row + 9, before, true), Err(Errno::ESTALE));
+        write(&mut world, file, 20 * row + 10, before, true).unwrap();
+    }
+    world.unlink(ROOT, "rows", None);
+    world.run(Command::ReleaseOrphans { inodes: vec![file] });
+    for remains in [true, false] {
+        world.lead(Command::Reclaim { inodes: vec![file] });
+        assert_eq!(world.attr(file).is_some(), remains);
+        world.fsck();
+    }
+}
+
+#[test]
+fn write_into_a_written_range_leaves_both_of_its_ends_in_the_history() {
+    let mut world = World::new();
+    let file = world.file(ROOT, "shared");
+    let before = world.write(file, &[(0, 100)]).version;
+    let punch = vec![FileRange { offset: 0, length: 100 }];
+    let commit = Commit { files: vec![FileCommit { punch, ..no_change(file) }], segments: Vec::new() };
+    let punched = run(&mut world, commit, WriteGuard { since: None, is_shared: true }).unwrap();
+    world.session = world.open_session();
+    write(&mut world, file, 40, punched, true).unwrap();
+    assert_eq!([39, 40, 41].map(|offset| write(&mut world, file, offset, before, true).is_ok()), [false, true, false]);
+    world.fsck();
 }

@@ -49,10 +49,19 @@ impl<V: View> Check<'_, V> {
     }
 
     pub(super) fn write_history(&mut self, id: InodeId, value: &[u8]) -> Result<(), EngineError> {
-        let last = crate::keys::write_history::WriteHistory::decode(value)?.last_version();
+        let last = crate::keys::write_history::WriteHistory::decode(value)?.last;
         let file = self.view.get(&inode::key(id))?.map(|value| Inode::decode(&value)).transpose()?;
         let has_version = file.is_some_and(|file| file.head.version >= last);
         self.expect(has_version, || format!("there is a write history of file {id}, which has no version {last}"));
+        Ok(())
+    }
+
+    pub(super) fn written_range(&mut self, id: InodeId, value: &[u8]) -> Result<(), EngineError> {
+        let range = crate::keys::written_range::WrittenRange::decode(value)?;
+        let is_known = crate::read::write_history(self.view, id)?.is_some_and(|history| history.last >= range.version);
+        self.expect(is_known, || format!("a written range of file {id} is not in its write history"));
+        let is_alone = crate::read::written_ranges(self.view, id, range.start..range.end, 2)? == [range];
+        self.expect(is_alone, || format!("written ranges of file {id} overlap"));
         Ok(())
     }
 

@@ -2,6 +2,7 @@
 
 use pando_types::{InodeId, Reply, SessionId};
 
+use super::commit::guard;
 use super::{OpError, file_lock};
 use crate::effect::Effect;
 use crate::error::{Corrupt, EngineError};
@@ -22,9 +23,8 @@ pub(super) fn orphan_or_remove<V: View>(
         put(txn, id, holder);
         return Ok(true);
     }
-    if is_bare(txn, id)? && !txn.keeps_orphans && !txn.has_several_sessions()? {
+    if is_bare(txn, id)? && !txn.keeps_orphans && !txn.has_several_sessions()? && !guard::has_history(txn, id)? {
         file_lock::forget(txn, id)?;
-        super::commit::guard::forget(txn, id)?;
         txn.remove(id)?;
     } else {
         put(txn, id, SessionId::LEADER);

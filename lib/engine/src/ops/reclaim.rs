@@ -24,13 +24,12 @@ pub(super) fn reclaim<V: View>(txn: &mut Txn<'_, V>, inodes: &[InodeId]) -> Resu
             continue;
         }
         budget -= extents::remove_some(txn, id, budget)?;
-        if txn.inode_mut(id)?.has_extents() {
+        if txn.inode_mut(id)?.has_extents() || !super::commit::guard::forget(txn, id, &mut budget)? {
             txn.effect(Effect::OrphanFree(id));
             continue;
         }
         xattr::drop_all(txn, id)?;
         file_lock::forget(txn, id)?;
-        super::commit::guard::forget(txn, id)?;
         orphan::delete_record(txn, id, record.holder);
         txn.remove(id)?;
         reclaimed += 1;

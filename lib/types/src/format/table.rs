@@ -253,8 +253,11 @@ formats! {
         1, level 4, since (0, 4, 0), ALWAYS, b"\x01\x07\0\0\0\0\0\0\0";
     }
     WriteHistory "write history of a file" {
-        1, level 4, since (0, 4, 0), ALWAYS, b"\x01\x02\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x04\0\0\0\0\0\0\0\
-            \x05\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x06\0\0\0\0\0\0\0";
+        1, level 4, since (0, 4, 0), ALWAYS, b"\x01\x02\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0";
+    }
+    WrittenRange "written range of a file" {
+        1, level 4, since (0, 4, 0), ALWAYS, b"\x01\x04\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\
+            \x06\0\0\0\0\0\0\0";
     }
     InterimSnapshots "record of interim snapshots" {
         1, level 3, since (0, 3, 0), ALWAYS, b"\x01\x01\x01\x03\x04\x01\x07\x01\x02\x04\x01\0\x01\x01\x05\x04\x06";

@@ -8,6 +8,7 @@ use pando_types::{Attr, Errno, InodeId, SessionId};
 
 use crate::error::EngineError;
 use crate::keys::write_history::{self, WriteHistory};
+use crate::keys::written_range::WrittenRange;
 use crate::kv::View;
 use crate::ops::OpError;
 use crate::read;
@@ -28,11 +29,11 @@ pub(super) fn commit<V: View>(
     if is_outdated || changed_since.is_none() && !guard.is_shared {
         return apply(txn);
     }
-    let stored = txn.get(&write_history::key(file.inode))?.map(|value| WriteHistory::decode(&value)).transpose()?;
-    let current = stored.filter(|history| history.last_version() == head.version);
-    let mut history = current.unwrap_or_else(|| WriteHistory::starting_at(head.version));
     let mut ranges = file.replaced_ranges();
-    if changed_since.is_some_and(|since| !ranges.is_empty() && !history.spares(&ranges, since, session)) {
+    if let Some(since) = changed_since
+        && !ranges.is_empty()
+        && !read::history_spares(txn, file.inode, &ranges, since..head.version, session)?
+    {
         return Err(Errno::ESTALE.into());
     }
     let attr = apply(txn)?;
@@ -40,17 +41,51 @@ pub(super) fn commit<V: View>(
         if file.content.appends() {
             ranges.insert(head.size, attr.size);
         }
-        history.record(&ranges, attr.version, session);
-        txn.put(write_history::key(file.inode), history.encode());
+        for (start, end) in ranges.iter() {
+            record(txn, file.inode, WrittenRange { start, end, version: attr.version, session })?;
+        }
+        // The ranges from before a gap stay. They are older than any guard that the history serves.
+        let current = read::write_history(txn, file.inode)?.filter(|history| history.last == head.version);
+        let first = current.map_or(head.version, |history| history.first);
+        txn.put(write_history::key(file.inode), WriteHistory { first, last: attr.version }.encode());
     }
     Ok(attr)
 }
 
-/// Deletes the write history of an inode that is being removed.
-pub(in crate::ops) fn forget<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<(), EngineError> {
+fn record<V: View>(txn: &mut Txn<'_, V>, file: InodeId, new: WrittenRange) -> Result<(), EngineError> {
+    for old in read::written_ranges(txn, file, new.start..new.end, usize::MAX)? {
+        txn.delete(old.key(file));
+        for rest in [WrittenRange { end: new.start, ..old }, WrittenRange { start: new.end, ..old }] {
+            if rest.start < rest.end {
+                txn.put(rest.key(file), rest.encode());
+            }
+        }
+    }
+    txn.put(new.key(file), new.encode());
+    Ok(())
+}
+
+pub(in crate::ops) fn has_history<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<bool, EngineError> {
     let was_written = txn.head(id)?.is_some_and(|head| head.version > FIRST_VERSION);
-    if was_written && txn.get(&write_history::key(id))?.is_some() {
+    Ok(was_written && read::write_history(txn, id)?.is_some())
+}
+
+/// Deletes the write history of a free orphan, as far as the budget of records lasts. Returns
+/// whether it is gone.
+pub(in crate::ops) fn forget<V: View>(
+    txn: &mut Txn<'_, V>,
+    id: InodeId,
+    budget: &mut usize,
+) -> Result<bool, EngineError> {
+    if !has_history(txn, id)? {
+        return Ok(true);
+    }
+    for range in read::written_ranges(txn, id, 0..u64::MAX, *budget)? {
+        txn.delete(range.key(id));
+        *budget -= 1;
+    }
+    if *budget > 0 {
         txn.delete(write_history::key(id));
     }
-    Ok(())
+    Ok(*budget > 0)
 }
