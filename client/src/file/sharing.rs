@@ -88,6 +88,17 @@ impl Files {
         })
     }
 
+    /// Takes an uninterrupted lease, and the attributes that have come with it.
+    fn take_grant(&self, file: &OpenFile, grant: WriteGrant, attr: &Attr, mark: GrantMark) {
+        file.with(|state| {
+            state.observe(attr);
+            if self.grants.is_valid(file.inode, mark) {
+                state.advance_base_by_grant(attr.version);
+            }
+        });
+        self.add_lease(file, grant, LeaseOrigin::Shard, mark);
+    }
+
     /// The content map for an open, with all that other clients have written before.
     pub(super) async fn page_for_open(
         &self,
@@ -102,7 +113,8 @@ impl Files {
             page => page,
         };
         if let Some(page) = page.filter(|_| !metadata.is_written_elsewhere(inode, since)) {
-            let spare = if takes_lease { self.grants.take_spare(inode) } else { None };
+            // The leader has granted it without knowing of this client's changes.
+            let spare = if takes_lease && !self.is_ahead(inode) { self.grants.take_spare(inode) } else { None };
             let lease = spare.map(|spare| (whole_file(spare.number), spare.mark));
             return Ok(OpeningPage { page, lease, is_shared: false });
         }
@@ -113,7 +125,7 @@ impl Files {
         };
         let mark = self.grants.mark();
         // An open file claims its changes first, which `acquire` does.
-        let is_clean = self.table.find(inode).is_none_or(|file| !file.query(FileState::has_placed_changes));
+        let is_clean = self.table.find(inode).is_none_or(|file| file.query(FileState::awaits_first_lease));
         let access =
             metadata.share(ShareFile { wants_content: true, is_clean, ..request(inode, intent) }).await?.access;
         let page = access.content.ok_or_else(|| FsError::bug("the answer to an open has no content map"))?;
@@ -127,7 +139,7 @@ impl Files {
             file.with(FileState::mark_shared);
         }
         if let Some((grant, mark)) = opening.lease.filter(|_| file.query(|state| state.claim().is_none())) {
-            self.add_lease(file, grant, LeaseOrigin::Shard, mark);
+            self.take_grant(file, grant, &opening.page.attr, mark);
         }
     }
 
@@ -172,8 +184,7 @@ impl Files {
                 }
             }
             Ok(FileAccess { attr, grant: Some(grant), neighbours, .. }) => {
-                file.with(|state| state.observe(&attr));
-                self.add_lease(file, grant, LeaseOrigin::Shard, mark);
+                self.take_grant(file, grant, &attr, mark);
                 self.grants.keep_spares(&neighbours, SpareLease { number: grant.number, mark });
             }
             Ok(FileAccess { attr, .. }) if is_append => {
@@ -196,7 +207,7 @@ impl Files {
         self.claim(file).await?;
         let is_first = file.query(|state| state.last_grant() == 0 && !state.is_shared());
         let wants_neighbours = is_first && self.grants.follows_neighbour(file.inode);
-        let is_clean = !file.query(FileState::has_placed_changes);
+        let is_clean = file.query(FileState::awaits_first_lease);
         let request = ShareFile { is_clean, wants_neighbours, ..request(file.inode, intent) };
         Ok(self.metadata.share(request).await?.access)
     }

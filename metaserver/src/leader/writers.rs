@@ -9,6 +9,7 @@
 
 mod changes;
 mod file;
+mod shared_files;
 mod table;
 
 use std::time::Duration;
@@ -17,7 +18,7 @@ use pando_engine::{Kv, read};
 use pando_metrics::Wait;
 use pando_types::holdings::SlotMask;
 use pando_types::request::{
-    FileIntent, InodeRange, LEASED_RANGES_MAX, RecallNeed, ReturnWrites, ShareFile, WriteGrant, WriteRecall,
+    CLAIMED_RANGES_MAX, FileIntent, InodeRange, RecallNeed, ReturnWrites, ShareFile, WriteGrant, WriteRecall,
 };
 use pando_types::{Errno, FileKind, FileRange, FsError, InodeId, RangeSet, SessionId};
 use parking_lot::{Mutex, MutexGuard};
@@ -94,6 +95,9 @@ impl QueuedRequest<'_> {
                 self.recalled.push((session, grant));
                 writers.note_recall(session, Instant::now());
                 table.clients.recall(session, self.inode, need);
+                if need != RecallNeed::Read {
+                    table.shared.insert(self.inode, Instant::now());
+                }
                 self.leader.clients.with_queue(session, |queue| queue.wake.notify_one());
             }
         }
@@ -110,6 +114,7 @@ impl QueuedRequest<'_> {
         holders.retain(|&session| {
             let is_taken = writers.take_if_stuck(session, table.clients.is_polling(session, now));
             if is_taken {
+                table.shared.insert(self.inode, now);
                 info!(file = %self.inode, %session, "took a write lease that its client did not return in time");
             }
             !is_taken
@@ -322,7 +327,7 @@ impl Leader {
 
     /// Records the uncommitted changes of a client, so that others recall them.
     async fn claim(&self, inode: InodeId, session: SessionId, ranges: &[FileRange], since: u64) -> Result<(), FsError> {
-        if ranges.len() > LEASED_RANGES_MAX {
+        if ranges.len() > CLAIMED_RANGES_MAX {
             return Err(Errno::E2BIG.into());
         }
         self.find_old_leases().await?;
@@ -377,6 +382,11 @@ impl Leader {
     /// Whether a client other than `session` may have uncommitted changes of a file.
     pub(crate) fn has_other_writer(&self, inode: InodeId, session: SessionId) -> bool {
         self.writer_table().has_other_holder(inode, session, Instant::now())
+    }
+
+    /// Whether nobody has changed the bytes of a client's uncommitted changes so far.
+    pub(crate) fn is_uninterrupted(&self, inode: InodeId, session: SessionId) -> bool {
+        self.writer_table().files.get(&inode).is_some_and(|writers| writers.is_uninterrupted(session))
     }
 
     /// Keeps the files that a client must not cache, because others write them.
@@ -437,5 +447,6 @@ fn grant(
         holder.is_uninterrupted = true;
         holder.forget_recalls();
     }
-    WriteGrant { is_uninterrupted: holder.is_uninterrupted, ..grant }
+    let is_shared = grant.is_shared || table.shared.contains(inode);
+    WriteGrant { is_shared, is_uninterrupted: holder.is_uninterrupted, ..grant }
 }

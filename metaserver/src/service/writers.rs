@@ -24,7 +24,7 @@ pub(super) async fn share(
     if node.cluster.level.present() < FeatureLevel::WRITE_LEASES {
         return Err(Errno::EOPNOTSUPP.into());
     }
-    let Granted { grant, neighbours, has_read_lease } = match leader.share_file(caller.session, &request).await? {
+    let Granted { mut grant, neighbours, has_read_lease } = match leader.share_file(caller.session, &request).await? {
         Sharing::Waiting(ticket) => return Ok(SharedFile::Waiting(ticket)),
         Sharing::Ready(granted) => granted,
     };
@@ -38,6 +38,10 @@ pub(super) async fn share(
     } else {
         (Partial::<Attr>::from_response(answer)?.own, None)
     };
+    // After the read, because the client moves the guard of its changes up to this version.
+    if let Some(grant) = &mut grant {
+        grant.is_uninterrupted &= leader.is_uninterrupted(inode, caller.session);
+    }
     Ok(SharedFile::Ready(Box::new(FileAccess {
         attr,
         content,

@@ -1,13 +1,13 @@
 //! The ranges of a file in which this client may buffer changes, and what it owes others for them.
 //!
 //! Not here: asking for leases and answering recalls (`file/sharing.rs`).
-//! Invariant: every commit of changes at offsets names the version from before the oldest of them,
-//! so a lease that was lost unnoticed costs those changes, and never the work of another client.
+//! Invariant: every commit of changes at offsets names a version at which no other client had
+//! overwritten them. So a lease that was lost unnoticed never costs the work of another client.
 
 use std::time::{Duration, Instant};
 
 use pando_types::command::WriteGuard;
-use pando_types::request::{FileIntent, LEASED_RANGES_MAX, WriteGrant};
+use pando_types::request::{CLAIMED_RANGES_MAX, FileIntent, LEASED_RANGES_MAX, WriteGrant};
 use pando_types::{Attr, FileRange, RangeSet};
 
 use crate::file::state::FileState;
@@ -97,7 +97,7 @@ impl FileState {
     pub(crate) fn claim(&self) -> Option<FileIntent> {
         let ranges = self.lease.needs_claim.then(|| self.changed_ranges()).filter(|ranges| !ranges.is_empty());
         ranges.map(|mut ranges| {
-            ranges.coarsen(LEASED_RANGES_MAX);
+            ranges.coarsen(CLAIMED_RANGES_MAX);
             FileIntent::Claim { ranges: ranges.to_file_ranges(), since: self.lease.base_version }
         })
     }
@@ -113,6 +113,11 @@ impl FileState {
     /// Whether there are uncommitted changes of the content other than appends.
     pub(crate) fn has_placed_changes(&self) -> bool {
         self.all_pending().any(|pending| pending.content && !pending.only_appends())
+    }
+
+    /// Whether there is no such change, and none can be made before the next grant.
+    pub(crate) fn awaits_first_lease(&self) -> bool {
+        self.lease.ranges.is_empty() && !self.has_placed_changes()
     }
 
     /// The bytes that another client must not change before the commit.
@@ -137,8 +142,10 @@ impl FileState {
         let kept_from = next_change.into_iter().chain(next_write).chain(is_continued.then_some(wanted.end())).min();
         let range = FileRange::between(wanted.offset, kept_from.unwrap_or(u64::MAX));
         self.lease.ranges.remove(range.offset, range.end());
+        // That commit may leave no write history, so the next holder's guard must come after it.
+        let has_unshared_commit = !self.lease.is_shared && self.active.is_some();
         self.lease.is_shared = true;
-        ReleasedRange { range, needs_commit: changed.overlaps(range.offset, range.end()) }
+        ReleasedRange { range, needs_commit: has_unshared_commit || changed.overlaps(range.offset, range.end()) }
     }
 
     /// Gives up the whole lease if nothing depends on it.
@@ -180,7 +187,15 @@ impl FileState {
     /// Must run before each step.
     pub(super) fn advance_base(&mut self) {
         if !self.has_placed_changes() {
-            self.lease.base_version = self.attr.version;
+            self.lease.base_version = self.lease.base_version.max(self.attr.version);
+        }
+    }
+
+    /// Takes the leader's word that the changes which it knows of were untouched at `version`. The
+    /// next change may overwrite what others have committed until then.
+    pub(crate) fn advance_base_by_grant(&mut self, version: u64) {
+        if !self.lease.needs_claim && self.lease_origin() != Some(LeaseOrigin::Assumed) {
+            self.lease.base_version = self.lease.base_version.max(version);
         }
     }
 

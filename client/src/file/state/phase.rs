@@ -86,7 +86,7 @@ pub(super) struct WriteLease {
     pub(super) grant: u64,
     /// Another client has written the file while it was open here.
     pub(super) is_shared: bool,
-    /// The known version when the oldest uncommitted change at an offset was made.
+    /// Up to this version, no other client has overwritten an uncommitted change at an offset.
     pub(super) base_version: u64,
     /// False for changes from before the cluster had write leases.
     pub(super) is_guarded: bool,

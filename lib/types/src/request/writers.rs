@@ -15,8 +15,10 @@ use crate::ids::InodeId;
 /// A client may open a file under a lease that it has asked for this long ago. After that the
 /// leader drops the lease, unless the client's polls show the file as open.
 pub const UNOPENED_LEASE_TIME: Duration = Duration::from_secs(1);
-/// The most ranges of one lease, and of one claim.
+/// The most ranges of one lease.
 pub const LEASED_RANGES_MAX: usize = 1024;
+/// The most ranges of one claim. A client commits a file before it has so many changed ranges.
+pub const CLAIMED_RANGES_MAX: usize = 16 << 10;
 
 /// Has other clients commit what the sender needs of a file, and then reads its attributes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -80,9 +82,10 @@ pub struct WriteGrant {
     pub number: u64,
     /// It contains the wanted range, and mostly more.
     pub range: FileRange,
-    /// Another client has a lease on the file too, or has lost one with its changes uncommitted.
+    /// Another client has a lease on the file too, or has had one lately.
     pub is_shared: bool,
-    /// The leader knows that nobody has changed the bytes of the client's uncommitted changes.
+    /// The leader knows that nobody has changed the bytes of the client's uncommitted changes, up
+    /// to the version in the same answer.
     pub is_uninterrupted: bool,
 }
 

@@ -28,8 +28,6 @@ pub(super) struct FileWriters {
     waiters: Vec<Waiter>,
     /// The last writer without a lease, or the leader's id if there were several.
     recent: Option<(SessionId, Instant)>,
-    /// A holder has lost its lease with changes that it may still commit.
-    has_late_writer: bool,
 }
 
 pub(super) struct Holder {
@@ -98,9 +96,9 @@ impl FileWriters {
         self.holders.get(&session).is_some_and(|holder| holder.is_uninterrupted)
     }
 
-    /// Whether another client may have uncommitted changes.
+    /// Whether another client has a lease.
     pub fn is_shared_with(&self, session: SessionId) -> bool {
-        self.has_late_writer || self.sessions().any(|holder| holder != session)
+        self.sessions().any(|holder| holder != session)
     }
 
     pub fn range_count(&self) -> usize {
@@ -193,7 +191,6 @@ impl FileWriters {
         let is_stuck = !is_polling || self.holders[&session].is_overdue();
         if is_stuck {
             self.remove_holder(session);
-            self.has_late_writer = true;
         }
         is_stuck
     }
@@ -217,7 +214,7 @@ impl FileWriters {
         let start = if has_others || !waiting.is_empty() { wanted.offset } else { 0 };
         let range = FileRange::between(start, end.max(wanted.end()));
         self.add(session, range, number, now);
-        let is_shared = self.is_shared_with(session) || !waiting.is_empty();
+        let is_shared = has_others || !waiting.is_empty();
         WriteGrant { number, range, is_shared, is_uninterrupted: self.is_uninterrupted(session) }
     }
 
@@ -262,7 +259,6 @@ impl FileWriters {
         answered.iter_mut().for_each(|ticket| *ticket = answer.recall.ticket.max(*ticket));
         if answer.has_failed {
             holder.is_uninterrupted = false;
-            self.has_late_writer = true;
         }
         if holder.grant == answer.recall.grant && answer.released.length > 0 {
             self.release(session, answer.released);
@@ -418,7 +414,7 @@ mod tests {
         }
         file.note_recall(A, again + RETURN_TIME_MAX + Duration::from_secs(1));
         assert!(file.take_if_stuck(A, true));
-        assert!(file.grant(B, FileRange::ALL, 2, now).is_shared, "its late commit needs the write history");
+        file.grant(B, FileRange::ALL, 2, now);
         assert!(file.take_if_stuck(B, false));
     }
 }

@@ -13,13 +13,13 @@ use pando_types::{InodeId, SessionId};
 use tokio::time::Instant;
 
 use super::file::{FileWriters, RECENT_TIME};
+use super::shared_files::SharedFiles;
 use crate::leader::OpenSummary;
 use crate::leader::clients::POLL_TTL;
 
 /// The least time between two searches for a client's closed files, and for gone clients.
 const SWEEP_PAUSE: Duration = Duration::from_millis(500);
-/// The leases of a silent client are remembered this long, so that later writers of its files
-/// record the history that its late commits need.
+/// The leases of a silent client end after this time, if its session has not ended them.
 const SILENT_TIME_MAX: Duration = Duration::from_secs(600);
 /// A client whose polls do not say which files are open is asked for its leases beyond this many.
 const UNLISTED_LEASES_MAX: usize = 4096;
@@ -31,6 +31,7 @@ pub(super) struct WriterTable {
     last_number: u64,
     pub files: HashMap<InodeId, FileWriters>,
     pub clients: WriterClients,
+    pub shared: SharedFiles,
     /// The files that are kept only for their recent writer, oldest first.
     idle: VecDeque<(Instant, InodeId)>,
     swept: Option<Instant>,
@@ -162,8 +163,13 @@ impl WriterTable {
     }
 
     pub fn remove_client(&mut self, session: SessionId, now: Instant) {
-        let files = self.clients.0.remove(&session).map(|client| client.files).unwrap_or_default();
-        files.into_iter().for_each(|file| self.remove_holder(file, session, now));
+        let may_commit_late = !self.clients.is_polling(session, now);
+        for file in self.clients.0.remove(&session).map(|client| client.files).unwrap_or_default() {
+            self.remove_holder(file, session, now);
+            if may_commit_late {
+                self.shared.insert(file, now);
+            }
+        }
     }
 
     fn sweep(&mut self, now: Instant) {
@@ -171,6 +177,7 @@ impl WriterTable {
             return;
         }
         self.swept = Some(now);
+        self.shared.age(now);
         while let Some(&(at, file)) = self.idle.front()
             && now >= at + RECENT_TIME
         {
@@ -238,5 +245,6 @@ mod tests {
         assert_eq!(table.writer_of(OPEN, granted + 2 * POLL_TTL), None);
         table.note_poll(READER, None, granted + 2 * SILENT_TIME_MAX);
         assert!(table.files.is_empty() && table.clients.0.is_empty());
+        assert!(table.shared.contains(OPEN), "its late commit needs the write history");
     }
 }
