@@ -17,6 +17,7 @@ use crate::file::losses::Losses;
 use crate::file::read::prefetch::ReadStreams;
 use crate::file::state::FileState;
 use crate::file::state::phase::Fencing;
+use crate::file::state::strides::Strides;
 use crate::file::state::uncommitted::{StoredChanges, UncommittedSummary};
 
 /// The shared part of all handles of an inode.
@@ -27,6 +28,8 @@ pub(crate) struct OpenFile {
     pub(crate) committing: Arc<tokio::sync::Mutex<()>>,
     /// Shared while mapped pages are merged into the file. A recall of its lease waits for that.
     pub(crate) merging: tokio::sync::RwLock<()>,
+    /// Held while a range is asked for, because its grant may cover the next writes too.
+    pub(crate) acquiring: tokio::sync::Mutex<Strides>,
     /// The requests for a write lease that have no answer yet.
     pub(crate) lease_requests: AtomicUsize,
     pub(crate) streams: Mutex<ReadStreams>,
@@ -105,6 +108,7 @@ impl OpenFile {
             state: Mutex::new(state),
             committing: Arc::default(),
             merging: tokio::sync::RwLock::default(),
+            acquiring: tokio::sync::Mutex::default(),
             lease_requests: AtomicUsize::new(0),
             streams: Mutex::default(),
             local: Mutex::default(),

@@ -11,7 +11,7 @@ pub(super) mod recalls;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use pando_metaclient::Moment;
 use pando_metaclient::meta::SharedAnswer;
@@ -163,6 +163,16 @@ impl Files {
 
     /// Asks for a lease. Returns false if the shard wants an append committed at once instead.
     pub(super) async fn acquire(self: &Arc<Self>, file: &Arc<OpenFile>, intent: FileIntent) -> bool {
+        let FileIntent::Write(wanted) = intent else { return self.request_lease(file, intent).await };
+        let mut strides = file.acquiring.lock().await;
+        if !file.query(|state| state.has_lease(wanted)) {
+            self.request_lease(file, FileIntent::Write(strides.widen(wanted, Instant::now()))).await;
+            strides.note_answer(Instant::now());
+        }
+        true
+    }
+
+    async fn request_lease(self: &Arc<Self>, file: &Arc<OpenFile>, intent: FileIntent) -> bool {
         if self.take_delegated_lease(file) {
             return true;
         }

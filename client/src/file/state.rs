@@ -28,6 +28,7 @@ pub(super) mod phase;
 pub(super) mod quota;
 pub(super) mod sealed;
 mod step;
+pub(super) mod strides;
 pub(super) mod uncommitted;
 
 use std::sync::Arc;
