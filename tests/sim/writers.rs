@@ -18,6 +18,7 @@ mod publishing_races;
 mod races;
 mod ranks;
 mod registers;
+mod rows;
 
 use std::sync::Arc;
 
@@ -42,6 +43,8 @@ fn scenario(name: &str) -> Scenario {
     let all = Scenario { faults: [Fault::OUTAGES, Fault::LOSSES].concat(), rounds: 8, may_lose: true, ..outages };
     match name {
         "outages" | "races" | "publishing_races" | "ordered" | "ranks" | "rendezvous" => outages,
+        "row_requests" | "mapped_rows" | "silent_rank" => outages,
+        "rows" => Scenario { faults: Fault::METADATA_OUTAGES.to_vec(), ..outages },
         "hours" => Scenario { faults: vec![Fault::HoursOfSilence], rounds: 1, ..all },
         "level_3" => Scenario { level: Some(FeatureLevel(3)), ..all },
         "all" | "ordered_with_faults" => all,
@@ -72,6 +75,16 @@ pub async fn run_scenario(name: &str, world: Arc<World>) {
             job.unmount().await;
             return job.check_nothing_leaks().await;
         }
+        "rows" => {
+            let table = rows::Table::open(&job, 4200).await;
+            run_under_faults(&job, job.repeat(|| table.fill(150))).await;
+            table.close().await;
+            job.unmount().await;
+            return job.check_nothing_leaks().await;
+        }
+        "row_requests" => return rows::count_requests(&job).await,
+        "mapped_rows" => return rows::sync_mappings_in_outages(&job).await,
+        "silent_rank" => return rows::write_beside_a_silent_rank(&job).await,
         "ranks" => return ranks::write_own_ranges(&job).await,
         "rendezvous" => return ranks::meet_through_a_file(&job).await,
         _ => {}
@@ -196,6 +209,26 @@ fn calls_of_three_machines_on_one_file_take_effect_in_their_order() {
 #[test]
 fn late_commit_fails_and_overwrites_no_later_write() {
     run_seeds("writers/ordered_with_faults", 6);
+}
+
+#[test]
+fn ranks_keep_their_alternating_rows_through_outages() {
+    run_seeds("writers/rows", 4);
+}
+
+#[test]
+fn ranks_keep_their_mapped_rows_through_outages() {
+    run_seeds("writers/mapped_rows", 2);
+}
+
+#[test]
+fn silent_rank_keeps_its_rows_while_others_come_and_go() {
+    run_seeds("writers/silent_rank", 2);
+}
+
+#[test]
+fn alternating_rows_cost_far_less_than_a_request_each() {
+    run_seeds("writers/row_requests", 2);
 }
 
 #[test]

@@ -2,6 +2,8 @@
 //!
 //! Not here: write leases (`file/sharing.rs`), merging mapped pages (`file/mapped.rs`).
 
+use std::sync::atomic::Ordering;
+
 use bytes::Bytes;
 use pando_metaclient::Moment;
 use pando_types::{Attr, FileRange, FsError, InodeId};
@@ -15,6 +17,11 @@ impl Client {
     /// Whether the cluster's feature level has write leases.
     pub fn has_write_leases(&self) -> bool {
         self.namespace.has_write_leases()
+    }
+
+    /// From here on a write to a shared or mapped file waits for its lease through any outage.
+    pub fn wait_for_write_leases(&self) {
+        self.shared.files.waits_for_leases.store(true, Ordering::Relaxed);
     }
 
     /// Whether an answer about a file may lack another client's changes, whatever leases there are.

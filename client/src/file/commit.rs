@@ -236,7 +236,8 @@ impl Files {
 
     /// Commits all files, uploads staged segments, and releases closed orphans.
     pub(crate) async fn shutdown(self: &Arc<Self>) -> Result<(), FsError> {
-        let result = self.commit_all(|_| true).await;
+        let pages = self.stop_page_writes().await;
+        let result = self.commit_all(|_| true).await.and(pages);
         self.inline_mover.flush().await;
         if let Some(staging) = &self.segments.staging {
             let left = staging.flush().await;

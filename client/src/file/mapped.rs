@@ -7,13 +7,16 @@
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use bytes::Bytes;
 use pando_types::{Extent, FileRange, FsError, InodeId};
+use tokio::sync::RwLockReadGuard;
 
 use crate::file::Files;
 use crate::file::handle::HandleId;
 use crate::file::open_file::OpenFile;
+use crate::file::sharing::is_outage;
 use crate::file::state::FileState;
 use crate::file::state::page_bases::{PageBase, PageCopy};
 use crate::memory::budget::{MemoryGrant, Purpose};
@@ -21,6 +24,8 @@ use crate::memory::budget::{MemoryGrant, Purpose};
 /// The budget divided by this may hold copies of pages. Further pages are compared with the
 /// segments that they came from, which costs a read, and fails if those are deleted.
 const COPY_SHARE: u64 = 8;
+/// How long a closing client waits for the pages that are being written.
+const STOP_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Pages that differ from the file after their write. The kernel should drop them.
 pub struct MergedPages {
@@ -33,6 +38,17 @@ impl MergedPages {
     pub fn forget(self) {
         self.file.with(|state| state.forget_page_copy(&self.copy));
     }
+}
+
+/// A range that no other client changes between its read and its write.
+struct LeasedPages<'a> {
+    _merging: RwLockReadGuard<'a, ()>,
+    /// The file's content there, if it may differ from what the kernel was given.
+    current: Option<Vec<u8>>,
+}
+
+fn dropped_pages() -> FsError {
+    FsError::unavailable("pages of a mapped file were still waiting for the metadata servers")
 }
 
 fn unknown_base() -> FsError {
@@ -104,17 +120,17 @@ impl Files {
     ) -> Result<Option<MergedPages>, FsError> {
         let file = self.handle(id)?.file.clone();
         let range = FileRange { offset, length: pages.len() as u64 };
-        // No other client may change the range between its read and its write.
-        let _merging = loop {
-            let merging = file.merging.read().await;
-            if !file.query(|state| self.lacks_lease(state, range)) {
-                break merging;
-            }
-            drop(merging);
-            self.acquire_range(&file, range).await;
+        let mut is_stopping = self.is_stopping.subscribe();
+        let prepared = tokio::select! {
+            biased;
+            prepared = self.prepare_pages(&file, range) => Some(prepared?),
+            _ = is_stopping.wait_for(|is_stopping| *is_stopping) => None,
         };
-        let merged = if file.query(FileState::may_have_stale_pages) {
-            let current = Box::pin(self.read_padded(&file, range)).await?;
+        let Some(LeasedPages { _merging, current }) = prepared else {
+            self.record_unwritten(file.inode, offset..range.end(), None);
+            return Err(dropped_pages());
+        };
+        let merged = if let Some(current) = current {
             let merged = Box::pin(self.merge(&file, range, current.clone(), pages)).await?;
             // The rest of the pages may be another client's, if this one has lost its lease.
             let changed = changed_span(&current, &merged);
@@ -131,6 +147,47 @@ impl Files {
             }
         });
         Ok(merged.map(|_| MergedPages { file: file.clone(), copy }))
+    }
+
+    /// The kernel drops a page whose write fails, so this waits through an outage of the shard.
+    async fn prepare_pages<'a>(
+        self: &Arc<Self>,
+        file: &'a Arc<OpenFile>,
+        range: FileRange,
+    ) -> Result<LeasedPages<'a>, FsError> {
+        let is_cut_off = || self.waits_for_shard(file) && !self.metadata.is_confirmed(file.inode);
+        loop {
+            let merging = file.merging.read().await;
+            // Others take the lease of a silent client, and may write their rows of these pages.
+            if file.query(|state| state.is_shared() && state.has_lease(range)) && is_cut_off() {
+                file.with(FileState::lose_lease);
+            }
+            if file.query(|state| self.lacks_lease(state, range)) {
+                drop(merging);
+                Box::pin(self.acquire_range(file, range)).await?;
+                if is_cut_off() && file.query(FileState::is_shared) {
+                    self.pause_for_shard().await?;
+                }
+                continue;
+            }
+            if !file.query(FileState::may_have_stale_pages) {
+                return Ok(LeasedPages { _merging: merging, current: None });
+            }
+            match Box::pin(self.read_padded(file, range)).await {
+                Err(error) if is_outage(&error) && is_cut_off() => self.pause_for_shard().await?,
+                Ok(_) if file.query(|state| self.lacks_lease(state, range)) => {}
+                current => return Ok(LeasedPages { _merging: merging, current: Some(current?) }),
+            }
+        }
+    }
+
+    /// Records the pages that still wait for their leases as lost, and fails if there are any.
+    pub(super) async fn stop_page_writes(&self) -> Result<(), FsError> {
+        let ended = || tokio::time::timeout(STOP_TIME_MAX, self.is_stopping.closed());
+        let result = ended().await.map_err(|_| dropped_pages());
+        self.is_stopping.send_replace(true);
+        ended().await.ok();
+        result
     }
 
     async fn read_padded(self: &Arc<Self>, file: &Arc<OpenFile>, range: FileRange) -> Result<Vec<u8>, FsError> {

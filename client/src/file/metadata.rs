@@ -41,7 +41,7 @@ pub(crate) trait Metadata: SegmentMetadata {
     fn cached_content(&self, _inode: InodeId) -> BoxFuture<'_, Result<Option<Content>, FsError>> {
         Box::pin(async { Ok(None) })
     }
-    /// Whether the shards grant write leases. The next three calls are made only then.
+    /// Whether the shards grant write leases. The next four calls are made only then.
     fn has_write_leases(&self) -> bool {
         false
     }
@@ -53,6 +53,10 @@ pub(crate) trait Metadata: SegmentMetadata {
     }
     /// Whether the inode's shard has answered a recent poll.
     fn is_confirmed(&self, _inode: InodeId) -> bool {
+        unreachable!("there are no write leases")
+    }
+    /// See [`pando_metaclient::Meta::is_given_up`].
+    fn is_given_up(&self) -> bool {
         unreachable!("there are no write leases")
     }
     /// Read it before a request, for [`Metadata::is_written_elsewhere`].

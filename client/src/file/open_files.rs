@@ -105,6 +105,10 @@ pub(crate) struct Files {
     pub(super) has_unclaimed: AtomicBool,
     /// Each task that claims changes has a receiver.
     pub(super) running_claims: watch::Sender<()>,
+    /// See [`crate::Client::wait_for_write_leases`].
+    pub(crate) waits_for_leases: AtomicBool,
+    /// True once the client closes. Each write of mapped pages has a receiver.
+    pub(super) is_stopping: watch::Sender<bool>,
     /// The bytes of all copies of mapped pages.
     pub(super) page_copy_bytes: Arc<AtomicU64>,
 }
@@ -211,7 +215,7 @@ impl Files {
             if is_emptied {
                 return Ok(());
             }
-            Box::pin(self.acquire_range(file, FileRange::ALL)).await;
+            Box::pin(self.acquire_range(file, FileRange::ALL)).await?;
         }
     }
 

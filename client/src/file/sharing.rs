@@ -5,7 +5,8 @@
 //!
 //! Invariants:
 //! - A file that only this client uses gets its lease with the request that opens or creates it.
-//! - No write fails for lack of a lease. If the shard does not answer, the commit's guard decides.
+//! - In an outage a mount waits for the lease of a shared or mapped file. Other writes go on
+//!   without one, and their commit's guard decides.
 
 pub(super) mod recalls;
 
@@ -29,6 +30,8 @@ use crate::file::state::phase::LeaseOrigin;
 
 /// A write to a file without other writers waits this long for a shard that does not answer.
 const SILENT_SHARD_WAIT: Duration = Duration::from_secs(3);
+/// The pause between two attempts of a write that waits for its shard.
+const SHARD_PAUSE: Duration = Duration::from_millis(200);
 
 /// The first page of a file that is being opened, and the lease that has come with it.
 pub(super) struct OpeningPage {
@@ -55,6 +58,10 @@ impl Drop for LeaseRequest<'_> {
 
 fn request(inode: InodeId, intent: FileIntent) -> ShareFile {
     ShareFile { inode, intent, ticket: None, wants_content: false, is_clean: false, wants_neighbours: false }
+}
+
+pub(super) fn is_outage(error: &FsError) -> bool {
+    matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Stale)
 }
 
 fn whole_file(number: u64) -> WriteGrant {
@@ -157,24 +164,24 @@ impl Files {
     }
 
     /// Gets a lease on a range. It may be recalled again before the caller uses it.
-    pub(super) async fn acquire_range(self: &Arc<Self>, file: &Arc<OpenFile>, range: FileRange) {
-        self.acquire(file, file.query(|state| state.intent_to_write(range))).await;
+    pub(super) async fn acquire_range(self: &Arc<Self>, file: &Arc<OpenFile>, range: FileRange) -> Result<(), FsError> {
+        self.acquire(file, file.query(|state| state.intent_to_write(range))).await.map(drop)
     }
 
     /// Asks for a lease. Returns false if the shard wants an append committed at once instead.
-    pub(super) async fn acquire(self: &Arc<Self>, file: &Arc<OpenFile>, intent: FileIntent) -> bool {
+    pub(super) async fn acquire(self: &Arc<Self>, file: &Arc<OpenFile>, intent: FileIntent) -> Result<bool, FsError> {
         let FileIntent::Write(wanted) = intent else { return self.request_lease(file, intent).await };
         let mut strides = file.acquiring.lock().await;
         if !file.query(|state| state.has_lease(wanted)) {
-            self.request_lease(file, FileIntent::Write(strides.widen(wanted, Instant::now()))).await;
+            self.request_lease(file, FileIntent::Write(strides.widen(wanted, Instant::now()))).await?;
             strides.note_answer(Instant::now());
         }
-        true
+        Ok(true)
     }
 
-    async fn request_lease(self: &Arc<Self>, file: &Arc<OpenFile>, intent: FileIntent) -> bool {
+    async fn request_lease(self: &Arc<Self>, file: &Arc<OpenFile>, intent: FileIntent) -> Result<bool, FsError> {
         if self.take_delegated_lease(file) {
-            return true;
+            return Ok(true);
         }
         let is_append = intent == FileIntent::Append;
         let mark = self.grants.mark();
@@ -202,7 +209,14 @@ impl Files {
                     state.observe(&attr);
                     state.mark_shared();
                 });
-                return false;
+                return Ok(false);
+            }
+            // The shard has ended the session, and the next attempt has a new one.
+            Ok(_) if self.waits_for_shard(file) => self.pause_for_shard().await?,
+            Err(error) if is_outage(&error) && !is_append && self.waits_for_shard(file) => {
+                let file = self.metadata.path(file.inode);
+                tracing::warn!(file, %error, "a write waits for the metadata servers; other mounts may write this file");
+                self.pause_for_shard().await?;
             }
             answer => {
                 tracing::debug!(inode = %file.inode, error = ?answer.err(), "a file is written without a lease");
@@ -210,7 +224,21 @@ impl Files {
                 self.has_unclaimed.store(true, Ordering::Release);
             }
         }
-        true
+        Ok(true)
+    }
+
+    pub(super) fn waits_for_shard(&self, file: &OpenFile) -> bool {
+        self.waits_for_leases.load(Ordering::Relaxed)
+            && file.query(FileState::may_have_other_writers)
+            && self.metadata.has_write_leases()
+    }
+
+    pub(super) async fn pause_for_shard(&self) -> Result<(), FsError> {
+        if self.metadata.is_given_up() {
+            return Err(FsError::unavailable("the client has ended or is shut out, so it gets no write lease"));
+        }
+        tokio::time::sleep(SHARD_PAUSE).await;
+        Ok(())
     }
 
     async fn ask_for_lease(&self, file: &OpenFile, intent: FileIntent) -> Result<FileAccess, FsError> {
@@ -222,13 +250,11 @@ impl Files {
         Ok(self.metadata.share(request).await?.access)
     }
 
-    /// Completes when a write should go on without its shard. That is a risk in a shared file,
-    /// and no program waits for the write of a mapped page.
+    /// Completes when a write should go on without its shard.
     async fn wait_for_silence(&self, file: &OpenFile) {
         loop {
             tokio::time::sleep(SILENT_SHARD_WAIT).await;
-            let should_wait = file.query(|state| state.is_shared() || state.has_mapped_pages());
-            if !should_wait && !self.metadata.is_confirmed(file.inode) {
+            if !file.query(FileState::may_have_other_writers) && !self.metadata.is_confirmed(file.inode) {
                 return;
             }
         }

@@ -109,6 +109,8 @@ impl Files {
             lease_session: AtomicU64::default(),
             has_unclaimed: Default::default(),
             running_claims: watch::Sender::new(()),
+            waits_for_leases: Default::default(),
+            is_stopping: watch::Sender::new(false),
             page_copy_bytes: Arc::default(),
         });
         files.start_workers(buffers);

@@ -174,7 +174,7 @@ impl Files {
                 }
                 StepResult::NeedsLease(intent) => {
                     grant = MemoryGrant::none(&self.budget);
-                    part.is_ordered = !Box::pin(self.acquire(&handle.file, intent)).await;
+                    part.is_ordered = !Box::pin(self.acquire(&handle.file, intent)).await?;
                 }
             }
         }

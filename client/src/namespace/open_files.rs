@@ -95,6 +95,10 @@ impl Metadata for Namespace {
         self.meta.is_confirmed(inode)
     }
 
+    fn is_given_up(&self) -> bool {
+        self.meta.is_given_up()
+    }
+
     fn moment(&self) -> Moment {
         self.meta.leases().now()
     }

@@ -202,7 +202,7 @@ fn still_mounted(mount: &Mount, server: &Process) -> Option<String> {
 fn wait_for_end(server: &Process, mount: &Mount, mut users: Vec<Process>, time_max: Duration) -> anyhow::Result<()> {
     let (start, mut progress, mut is_stopping) = (Instant::now(), ProgressLine::start(), false);
     while server.is_running() {
-        users.retain(Process::is_running);
+        users.retain(|user| user.is_running() && !user.is_killed());
         is_stopping = is_stopping || !server.has_thread(&mount.session_thread());
         if !is_stopping && users.is_empty() && start.elapsed() >= SESSION_END_TIME_MAX.min(time_max / 2) {
             stop_despite_copies(server, mount)?;

@@ -52,8 +52,20 @@ impl Process {
 
     /// The real user id.
     fn uid(&self) -> Option<u32> {
+        self.status("Uid")?.parse().ok()
+    }
+
+    /// Whether SIGKILL is pending. Such a process only waits for a call that no signal ends.
+    pub fn is_killed(&self) -> bool {
+        let pending = ["SigPnd", "ShdPnd"].map(|field| u64::from_str_radix(&self.status(field)?, 16).ok());
+        pending.into_iter().flatten().any(|signals| signals & 1 << (nix::libc::SIGKILL - 1) != 0)
+    }
+
+    /// The first value of a field in `/proc/PID/status`.
+    fn status(&self, field: &str) -> Option<String> {
         let status = fs::read(format!("/proc/{}/status", self.pid)).ok()?;
-        String::from_utf8_lossy(&status).split_once("\nUid:")?.1.split_whitespace().next()?.parse().ok()
+        let status = String::from_utf8_lossy(&status);
+        Some(status.split_once(&format!("\n{field}:"))?.1.split_whitespace().next()?.to_owned())
     }
 
     /// Sends SIGTERM if the process is still running.

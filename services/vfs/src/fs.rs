@@ -110,6 +110,7 @@ impl Vfs {
     /// `inspector` is `None` if the callers run on another kernel, such as that of a guest.
     pub fn new(client: Client, config: VfsConfig, inspector: Option<Arc<dyn ThreadInspector>>) -> Arc<Vfs> {
         let state = client.mount_state().clone();
+        client.wait_for_write_leases();
         Arc::new(Vfs {
             client,
             features: OnceLock::new(),

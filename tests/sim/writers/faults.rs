@@ -43,6 +43,8 @@ impl Fault {
         Fault::StoreDown,
         Fault::Replacement,
     ];
+    pub const METADATA_OUTAGES: &[Fault] =
+        &[Fault::Link(LinkState::Down), Fault::Link(LinkState::LosesAnswers), Fault::Freeze, Fault::ServersDown];
     /// With these, the servers stay in reach of a mount that loses data.
     pub const REPORTED: &[Fault] =
         &[Fault::Crash, Fault::Crash, Fault::StoreDown, Fault::FullQuota, Fault::Replacement];

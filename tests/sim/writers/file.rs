@@ -76,6 +76,19 @@ impl SimFile<'_> {
         .await
     }
 
+    /// The page faults of a shared mapping.
+    pub async fn read_pages(&self, offset: u64, length: usize) -> Result<Bytes, FsError> {
+        self.read_fresh(offset, length).await?;
+        self.call("page fault", move |client, handle| async move { client.read_pages(handle, offset, length).await })
+            .await
+    }
+
+    pub async fn write_pages(&self, offset: u64, pages: &[u8]) -> Result<(), FsError> {
+        let pages = pages.to_vec();
+        let request = move |client: Client, handle| async move { client.write_pages(handle, offset, &pages).await };
+        self.call(&format!("write pages at {offset}"), request).await.map(drop)
+    }
+
     /// The size that `fstat` shows.
     pub async fn stat(&self) -> Result<u64, FsError> {
         let inode = self.inode;

@@ -206,6 +206,7 @@ impl Machine {
             config.copies_staged = self.config.staging.is_some();
             client.join_cache_group(config).await?;
         }
+        client.wait_for_write_leases();
         client.keep(Arc::new(NoCache)).await?;
         if client.mount_state().is_inherited() {
             let handles = self.handles.borrow().values().copied().collect();

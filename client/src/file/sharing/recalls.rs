@@ -50,6 +50,9 @@ impl Files {
             if file.query(|state| is_due(state) && !state.is_failing()) {
                 self.commit_for_others(&file).await;
             }
+            if recall.need == RecallNeed::ReadByWriter {
+                file.with(FileState::mark_shared);
+            }
             let _pages = file.merging.write().await;
             return ReturnWrites { recall, released: file.with(FileState::release_if_clean), has_failed: false };
         };

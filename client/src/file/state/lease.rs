@@ -53,6 +53,11 @@ impl FileState {
         self.lease.is_shared
     }
 
+    /// Ranks can fill a mapping for a long time before their mounts meet.
+    pub(crate) fn may_have_other_writers(&self) -> bool {
+        self.is_shared() || self.has_mapped_pages()
+    }
+
     pub(crate) fn mark_shared(&mut self) {
         self.lease.is_shared = true;
     }

@@ -61,7 +61,7 @@ impl Files {
             match step? {
                 AllocationStep::Done => return Ok(()),
                 AllocationStep::NeedsCommit => handle.mark_reported(self.commit(&handle.file).await)?,
-                AllocationStep::NeedsLease(range) => self.acquire_range(&handle.file, range).await,
+                AllocationStep::NeedsLease(range) => self.acquire_range(&handle.file, range).await?,
             }
         }
     }

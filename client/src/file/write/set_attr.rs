@@ -53,7 +53,7 @@ impl Files {
             match (set.unwrap_or(Ok(SetResult::SendToServer))?, self.table.find(inode)) {
                 (SetResult::Deferred(attr), _) => return Ok(Some(*attr)),
                 (SetResult::AfterCommit, Some(file)) => self.commit(&file).await?,
-                (SetResult::AfterLease, Some(file)) => Box::pin(self.acquire_range(&file, FileRange::ALL)).await,
+                (SetResult::AfterLease, Some(file)) => Box::pin(self.acquire_range(&file, FileRange::ALL)).await?,
                 _ => return Ok(None),
             }
         }
