@@ -10,6 +10,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use pando_types::limits::INLINE_BYTES_MAX;
 use pando_types::{Extent, FileRange, FsError, InodeId};
 use tokio::sync::RwLockReadGuard;
 
@@ -89,8 +90,10 @@ impl Files {
         let bytes = self.read(id, offset, length).await?;
         let is_changed = file.query(FileState::version) != version;
         let has_data = bases.iter().any(|(_, base)| !matches!(base, PageBase::Zeros));
+        // No segment keeps the earlier content of bytes that lie in the inode.
+        let may_be_inline = offset < INLINE_BYTES_MAX as u64 && matches!(bases[0].1, PageBase::Current);
         if (is_changed || has_data)
-            && let Some(copy) = self.copy_pages(offset, &bytes, is_changed)
+            && let Some(copy) = self.copy_pages(offset, &bytes, is_changed || may_be_inline)
         {
             let end = offset + bytes.len() as u64;
             bases = vec![
@@ -140,7 +143,10 @@ impl Files {
             self.write_leased(id, offset, pages).await?;
             None
         };
-        let Some(copy) = self.copy_pages(offset, pages, merged.is_some()) else { return Ok(None) };
+        let may_be_inline = file.query(FileState::size) <= INLINE_BYTES_MAX as u64;
+        let Some(copy) = self.copy_pages(offset, pages, merged.is_some() || may_be_inline) else {
+            return Ok(None);
+        };
         file.with(|state| {
             if state.has_mapped_pages() || merged.is_some() {
                 state.set_page_base(range, PageBase::Copied(copy.clone()), 0);

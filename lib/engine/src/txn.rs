@@ -66,6 +66,8 @@ pub(crate) struct Txn<'v, V: View> {
     pub client: SessionId,
     /// The current command does not tell which files its sender has open, so all clients are asked.
     pub keeps_orphans: bool,
+    /// Segments that die now are held like those of a restore point, for the mappings of clients.
+    pub holds_segments: bool,
     /// At least the number of the shard's detached directories. It only saves walks up the tree.
     pub detached_count: u64,
     /// The map under which the shard was frozen for a merge.
@@ -131,6 +133,7 @@ impl<'v, V: View> Txn<'v, V> {
             remote: RemoteFacts::default(),
             client: SessionId::LEADER,
             keeps_orphans: false,
+            holds_segments: false,
             detached_count: 0,
             frozen: None,
             sessions: sessions::Cache::default(),

@@ -90,6 +90,26 @@ def test_ranks_write_the_columns_of_a_table_again_and_again(nodes):
     assert (nodes[0] / "table").read_bytes() == b"2" * 300 + cells
 
 
+def test_mapping_beyond_its_page_copies_survives_an_overwrite_of_its_segments(cluster, nodes):
+    # A cluster holds segments from its first restore point on.
+    cluster.program.run("backup", "create", cluster.address)
+    size = 24 << 20
+    small = cluster.mount_at(cluster.folder / "small", "--memory-max", "64M")
+    with (nodes[0] / "array").open("w+b", buffering=0) as other:
+        other.write(b"." * size)
+        path = small.point / nodes[0].name / "array"
+        with path.open("r+b") as file, mmap.mmap(file.fileno(), 0) as array:
+            assert array.find(b"B") == -1
+            os.pwrite(other.fileno(), b"B" * size, 0)
+            os.fsync(other.fileno())
+            # The servers delete a segment that nothing holds within this time.
+            time.sleep(1)
+            array[::4096] = b"A" * (size // 4096)
+            array.flush()
+    small.kill()
+    assert (nodes[2] / "array").read_bytes().count(b"A" + b"B" * 4095) == size // 4096
+
+
 @pytest.mark.parametrize("restart", ["replace", "crash"])
 def test_dirty_page_from_before_a_take_over_overwrites_no_other_mount(cluster, nodes, restart):
     mount = cluster.mount_at(cluster.folder / restart)

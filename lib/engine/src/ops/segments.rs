@@ -53,7 +53,7 @@ pub(super) fn release<V: View>(txn: &mut Txn<'_, V>, id: SegmentId, bytes: u64) 
         txn.delete(logged::key(id));
     } else {
         let is_in_a_point = birth_after_change(txn, &record) < txn.generation();
-        let died = is_in_a_point.then(|| txn.generation());
+        let died = (is_in_a_point || txn.holds_segments).then(|| txn.generation());
         mark_dead(txn, id, DeadSegment { length: record.length, died });
     }
     Ok(())

@@ -36,7 +36,11 @@ pub(super) fn commit<V: View>(
     {
         return Err(Errno::ESTALE.into());
     }
-    let attr = apply(txn)?;
+    // Another client may have to compare its mapped pages with the bytes that this overwrites.
+    txn.holds_segments = file.cut.is_none();
+    let applied = apply(txn);
+    txn.holds_segments = false;
+    let attr = applied?;
     if attr.version > head.version {
         if file.content.appends() {
             ranges.insert(head.size, attr.size);
