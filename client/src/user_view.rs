@@ -12,8 +12,8 @@ use pando_metaclient::{Meta, Pool};
 use pando_types::access_key::AccessKeyId;
 use pando_types::caller::User;
 use pando_types::project::TenantName;
-use pando_types::request::{AccessKeyReport, DirectoryPage, NamedInode, ReadNames};
-use pando_types::{Attr, Errno, FileKind, FileName, FsError, InodeId, XattrName};
+use pando_types::request::{AccessKeyReport, DirectoryPage, FileIntent, NamedInode, ReadNames, ShareFile};
+use pando_types::{Attr, Errno, FileKind, FileName, FileRange, FsError, InodeId, XattrName};
 
 use crate::access;
 use crate::client::{Client, ClientConfig};
@@ -162,6 +162,26 @@ impl UserView {
             self.check_snapshot_entry(parent, child.found().attr).await?;
         }
         Ok(child)
+    }
+
+    /// Like [`Self::find`], with the writes that other clients have not committed yet.
+    pub async fn find_current<T: LookedUp>(
+        &self,
+        parent: &T,
+        name: &FileName,
+        content: bool,
+    ) -> Result<Option<T>, FsError> {
+        let since = self.meta.leases().now();
+        let Some(child) = self.find(parent, name, content).await? else { return Ok(None) };
+        let inode = child.found().attr.inode;
+        if !self.meta.leases().is_written_elsewhere(inode, since) {
+            return Ok(Some(child));
+        }
+        let request = ShareFile::new(inode, FileIntent::Read { range: FileRange::ALL, is_writer: false });
+        match Box::pin(self.meta.share_file(request)).await {
+            Err(error) if error.errno != Errno::ENOENT => Err(error),
+            _ => Box::pin(self.find(parent, name, content)).await,
+        }
     }
 
     /// Follows names through directories, and never through a symbolic link.

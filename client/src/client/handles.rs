@@ -16,7 +16,7 @@ use pando_types::{Attr, Errno, ErrorKind, FsError, InodeId};
 use crate::cache::local::LocalCopy;
 use crate::client::Client;
 use crate::file::Metadata;
-use crate::file::handle::{HandleId, OpenMode, Opened, SeekTo};
+use crate::file::handle::{HandleId, OpenMode, OpenView, Opened, SeekTo};
 
 /// Bytes that one copy step moves.
 const COPY_STEP_BYTES: u64 = 1 << 20;
@@ -36,13 +36,17 @@ impl Client {
     /// Like [`Self::open`], but `pando report cold` does not count it as a use of the file.
     #[doc(hidden)]
     pub async fn open_unnoted(&self, inode: InodeId, mode: OpenMode) -> Result<Opened, FsError> {
+        self.open_view(inode, mode, OpenView::Current).await
+    }
+
+    pub(crate) async fn open_view(&self, inode: InodeId, mode: OpenMode, view: OpenView) -> Result<Opened, FsError> {
         self.check_no_panic()?;
         match is_snapshot_inode(inode) {
             true if mode.write => return Err(FsError::user(Errno::EROFS)),
             true => {}
             false => self.meta().join(inode).await?,
         }
-        self.shared.files.open(&self.namespace, inode, mode).await
+        self.shared.files.open(&self.namespace, inode, mode, view).await
     }
 
     /// The attributes of an open file as its reads see it. Asks no server.

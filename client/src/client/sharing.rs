@@ -1,4 +1,4 @@
-//! What a front end with a kernel needs for files that other clients have open too.
+//! What a front end needs for files that other clients have open too.
 //!
 //! Not here: write leases (`file/sharing.rs`), merging mapped pages (`file/mapped.rs`).
 
@@ -37,18 +37,37 @@ impl Client {
         Box::pin(self.shared.files.exact_attr(&self.namespace, attr, since)).await
     }
 
-    /// Whether a read of this range misses no write of another client, if the file was last opened
-    /// or refreshed after `since`. A lease on the file's directory proves that too.
-    pub fn is_current(&self, handle: HandleId, range: FileRange, since: Moment) -> Result<bool, FsError> {
+    /// When the file was last brought up to date. A lease from before proves that it still is.
+    pub fn refreshed(&self, handle: HandleId) -> Result<Moment, FsError> {
+        Ok(self.shared.files.handle(handle)?.file.refreshed())
+    }
+
+    /// Records that a request after `since` has brought the file's attributes.
+    pub fn note_refreshed(&self, handle: HandleId, since: Moment) -> Result<(), FsError> {
+        self.shared.files.handle(handle).map(|handle| handle.file.note_refreshed(since))
+    }
+
+    /// Whether a lease on the file proves that a read of this range misses no write of another
+    /// client. A lease on the file's directory proves that too.
+    pub fn is_current(&self, handle: HandleId, range: FileRange) -> Result<bool, FsError> {
         let inode = self.shared.files.inode(handle)?;
+        let since = self.refreshed(handle)?;
         Ok(self.shared.files.has_alone(handle, range)?
             || self.meta().covers(inode, since) && !self.is_written_elsewhere(inode, since))
     }
 
     /// Makes the earlier writes of all other clients to a range visible to the handle's reads.
-    /// Returns the moment for [`Client::is_current`].
-    pub async fn refresh_range(&self, handle: HandleId, range: FileRange) -> Result<Moment, FsError> {
+    pub async fn refresh_range(&self, handle: HandleId, range: FileRange) -> Result<(), FsError> {
         self.shared.files.refresh_range(handle, range).await
+    }
+
+    /// Like [`Client::read`], with all writes that other clients have made since the open.
+    pub async fn read_fresh(&self, handle: HandleId, offset: u64, length: usize) -> Result<Bytes, FsError> {
+        let range = FileRange::between(offset, offset.saturating_add(length as u64));
+        if self.has_write_leases() && !self.is_current(handle, range)? {
+            Box::pin(self.refresh_range(handle, range)).await?;
+        }
+        self.read(handle, offset, length).await
     }
 
     /// The open files of which the kernel has got pages that a program can change.

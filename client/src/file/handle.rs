@@ -47,3 +47,14 @@ pub enum SeekTo {
     /// A hole, or the end of the file.
     Hole,
 }
+
+/// Which writes of other clients an open waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OpenView {
+    /// None. It gets the last committed version.
+    Committed,
+    /// All that have returned.
+    Current,
+    /// The same, with a lease that tells a client without cached directories of later ones.
+    Leased,
+}

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
+use pando_metaclient::Moment;
 use pando_metaclient::mount_state::{MountState, Saved, StateKind, StateRecord};
 use pando_types::InodeId;
 use pando_types::request::Content;
@@ -32,6 +33,8 @@ pub(crate) struct OpenFile {
     pub(crate) acquiring: tokio::sync::Mutex<Strides>,
     /// The requests for a write lease that have no answer yet.
     pub(crate) lease_requests: AtomicUsize,
+    /// The file has had all writes of other clients at some time after this moment.
+    refreshed: Mutex<Moment>,
     pub(crate) streams: Mutex<ReadStreams>,
     pub(crate) local: Mutex<Option<CachedCopy>>,
     /// Set at the first miss in the local cache.
@@ -110,6 +113,7 @@ impl OpenFile {
             merging: tokio::sync::RwLock::default(),
             acquiring: tokio::sync::Mutex::default(),
             lease_requests: AtomicUsize::new(0),
+            refreshed: Mutex::default(),
             streams: Mutex::default(),
             local: Mutex::default(),
             admission: Mutex::default(),
@@ -219,6 +223,15 @@ impl OpenFile {
     /// Whether there is nothing to commit, and nothing was lost.
     pub(crate) fn is_clean(&self) -> bool {
         !self.counted.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn refreshed(&self) -> Moment {
+        *self.refreshed.lock()
+    }
+
+    pub(crate) fn note_refreshed(&self, since: Moment) {
+        let mut refreshed = self.refreshed.lock();
+        *refreshed = since.max(*refreshed);
     }
 
     pub(crate) fn is_committing(&self) -> bool {

@@ -22,7 +22,7 @@ use crate::cache::recent::Recent;
 use crate::file::commit::inline_mover::InlineMover;
 use crate::file::commit::packer::Packer;
 use crate::file::grants::{GrantMark, Grants};
-use crate::file::handle::{HandleId, OpenMode, Opened};
+use crate::file::handle::{HandleId, OpenMode, OpenView, Opened};
 use crate::file::losses::Losses;
 use crate::file::metadata::Metadata;
 use crate::file::open_file::OpenFile;
@@ -122,6 +122,7 @@ impl Files {
         metadata: &dyn Metadata,
         inode: InodeId,
         mode: OpenMode,
+        view: OpenView,
     ) -> Result<Opened, FsError> {
         self.table.enter(inode).await;
         // The guard undoes the count if the open fails or is cancelled.
@@ -134,7 +135,7 @@ impl Files {
                 self.table.file(inode, || self.new_file(attr, false)).0
             }
             None => {
-                let opening = self.page_for_open(metadata, inode, mode).await?;
+                let opening = self.page_for_open(metadata, inode, mode, view).await?;
                 let page = &opening.page;
                 check_kind(page.attr.kind)?;
                 let (file, _) = self.table.file(inode, || self.new_file(page.attr.clone(), false));

@@ -22,7 +22,7 @@ use pando_types::{Attr, Errno, ErrorKind, FileRange, FsError, InodeId};
 
 use crate::file::Files;
 use crate::file::grants::{GrantMark, SpareLease};
-use crate::file::handle::{HandleId, OpenMode};
+use crate::file::handle::{HandleId, OpenMode, OpenView};
 use crate::file::metadata::Metadata;
 use crate::file::open_file::OpenFile;
 use crate::file::state::FileState;
@@ -37,6 +37,7 @@ const SHARD_PAUSE: Duration = Duration::from_millis(200);
 pub(super) struct OpeningPage {
     pub(super) page: Content,
     lease: Option<(WriteGrant, GrantMark)>,
+    since: Moment,
     is_shared: bool,
 }
 
@@ -54,10 +55,6 @@ impl Drop for LeaseRequest<'_> {
     fn drop(&mut self) {
         self.0.lease_requests.fetch_sub(1, Ordering::SeqCst);
     }
-}
-
-fn request(inode: InodeId, intent: FileIntent) -> ShareFile {
-    ShareFile { inode, intent, ticket: None, wants_content: false, is_clean: false, wants_neighbours: false }
 }
 
 pub(super) fn is_outage(error: &FsError) -> bool {
@@ -106,24 +103,29 @@ impl Files {
         self.add_lease(file, grant, LeaseOrigin::Shard, mark);
     }
 
-    /// The content map for an open, with all that other clients have written before.
+    /// The content map for an open.
     pub(super) async fn page_for_open(
         &self,
         metadata: &dyn Metadata,
         inode: InodeId,
         mode: OpenMode,
+        view: OpenView,
     ) -> Result<OpeningPage, FsError> {
         let since = metadata.moment();
         let takes_lease = mode.write && metadata.has_write_leases();
+        let takes_read_lease =
+            view == OpenView::Leased && mode.read && metadata.has_write_leases() && !is_snapshot_inode(inode);
         let page = match metadata.cached_content(inode).await? {
-            None if !takes_lease => Some(metadata.content(inode, 0).await?),
+            None if !takes_lease && !takes_read_lease => Some(metadata.content(inode, 0).await?),
             page => page,
         };
-        if let Some(page) = page.filter(|_| !metadata.is_written_elsewhere(inode, since)) {
+        if let Some(page) = page
+            && (view == OpenView::Committed || !metadata.is_written_elsewhere(inode, since))
+        {
             // The leader has granted it without knowing of this client's changes.
             let spare = if takes_lease && !self.is_ahead(inode) { self.grants.take_spare(inode) } else { None };
             let lease = spare.map(|spare| (whole_file(spare.number), spare.mark));
-            return Ok(OpeningPage { page, lease, is_shared: false });
+            return Ok(OpeningPage { page, lease, since, is_shared: false });
         }
         let intent = match mode {
             OpenMode { truncate: true, .. } => FileIntent::Write(FileRange::ALL),
@@ -133,15 +135,21 @@ impl Files {
         let mark = self.grants.mark();
         // An open file claims its changes first, which `acquire` does.
         let is_clean = self.table.find(inode).is_none_or(|file| file.query(FileState::awaits_first_lease));
-        let access =
-            metadata.share(ShareFile { wants_content: true, is_clean, ..request(inode, intent) }).await?.access;
+        let request = ShareFile {
+            wants_content: true,
+            is_clean,
+            wants_read_lease: takes_read_lease || mode.read && mode.write,
+            ..ShareFile::new(inode, intent)
+        };
+        let SharedAnswer { access, since } = metadata.share(request).await?;
         let page = access.content.ok_or_else(|| FsError::bug("the answer to an open has no content map"))?;
         let lease = access.grant.filter(|grant| grant.is_uninterrupted).map(|grant| (grant, mark));
-        Ok(OpeningPage { page, lease, is_shared: mode.write && access.is_written_elsewhere })
+        Ok(OpeningPage { page, lease, since, is_shared: mode.write && access.is_written_elsewhere })
     }
 
     /// Call it after the page is in the file's state.
     pub(super) fn take_opening_lease(&self, file: &OpenFile, opening: &OpeningPage) {
+        file.note_refreshed(opening.since);
         if opening.is_shared {
             file.with(FileState::mark_shared);
         }
@@ -246,7 +254,7 @@ impl Files {
         let is_first = file.query(|state| state.last_grant() == 0 && !state.is_shared());
         let wants_neighbours = is_first && self.grants.follows_neighbour(file.inode);
         let is_clean = file.query(FileState::awaits_first_lease);
-        let request = ShareFile { is_clean, wants_neighbours, ..request(file.inode, intent) };
+        let request = ShareFile { is_clean, wants_neighbours, ..ShareFile::new(file.inode, intent) };
         Ok(self.metadata.share(request).await?.access)
     }
 
@@ -264,7 +272,7 @@ impl Files {
     async fn claim(&self, file: &OpenFile) -> Result<(), FsError> {
         let mark = self.grants.mark();
         let Some(intent) = file.query(FileState::claim) else { return Ok(()) };
-        match self.metadata.share(request(file.inode, intent)).await {
+        match self.metadata.share(ShareFile::new(file.inode, intent)).await {
             Err(error) if error.kind != ErrorKind::User => return Err(error),
             // The commit reports why the file cannot be written.
             Err(_) | Ok(_) => {}
@@ -283,7 +291,7 @@ impl Files {
             return Ok(attr);
         }
         let intent = FileIntent::Size { is_writer: self.has_writer(attr.inode) };
-        match metadata.share(request(attr.inode, intent)).await {
+        match metadata.share(ShareFile::new(attr.inode, intent)).await {
             Err(error) if error.errno == Errno::ENOENT => Ok(attr),
             answer => Ok(answer?.access.attr),
         }
@@ -299,12 +307,14 @@ impl Files {
     }
 
     /// See [`crate::Client::refresh_range`].
-    pub(crate) async fn refresh_range(&self, id: HandleId, range: FileRange) -> Result<Moment, FsError> {
+    pub(crate) async fn refresh_range(&self, id: HandleId, range: FileRange) -> Result<(), FsError> {
         let file = self.handle(id)?.file.clone();
         let intent = FileIntent::Read { range, is_writer: file.query(|state| state.writers > 0) };
-        let SharedAnswer { access, since } = self.metadata.share(request(file.inode, intent)).await?;
+        let request = ShareFile { wants_read_lease: true, ..ShareFile::new(file.inode, intent) };
+        let SharedAnswer { access, since } = self.metadata.share(request).await?;
         file.with(|state| state.observe(&access.attr));
-        Ok(since)
+        file.note_refreshed(since);
+        Ok(())
     }
 
     /// Commits the appended bytes below `end` whose position other clients can still change.

@@ -404,6 +404,6 @@ pub(crate) fn server() -> Arc<FakeServer> {
 impl Files {
     /// Opens an inode through the same metadata that the background work uses.
     pub(crate) async fn open_for_test(self: &Arc<Self>, inode: InodeId, mode: OpenMode) -> Result<Opened, FsError> {
-        self.open(&*self.metadata, inode, mode).await
+        self.open(&*self.metadata, inode, mode, crate::file::handle::OpenView::Current).await
     }
 }

@@ -220,6 +220,7 @@ impl PathClient {
             return (results, parents);
         }
         let paths: Vec<Vec<FileName>> = paths.into_iter().map(Option::unwrap_or_default).collect();
+        let since = self.client.moment();
         let mut level = vec![(self.find_root().await, plain)];
         for depth in 0.. {
             let mut steps = Vec::new();
@@ -234,6 +235,12 @@ impl PathClient {
             }
             let found: Vec<_> = stream::iter(steps).buffer_unordered(DIRECTORIES_PARALLEL_MAX).collect().await;
             level = found.into_iter().flatten().collect();
+        }
+        // The single call has the file's writers commit.
+        for result in &mut results {
+            result.take_if(|found| {
+                found.as_ref().is_ok_and(|found| self.client.is_written_elsewhere(found.attr.inode, since))
+            });
         }
         (results, parents)
     }

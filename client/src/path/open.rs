@@ -11,7 +11,7 @@ use pando_types::{Attr, Errno, FileKind, FsError, InodeId};
 
 use super::walk::Follow;
 use super::{PathClient, is_directory, none_if, refuse_if};
-use crate::file::handle::{HandleId, OpenMode, Opened};
+use crate::file::handle::{HandleId, OpenMode, OpenView, Opened};
 use crate::permission::{READ, WRITE};
 
 /// How often an open starts again because another client created or removed the file meanwhile.
@@ -28,12 +28,20 @@ pub struct OpenOptions {
     truncate: bool,
     append: bool,
     nofollow: bool,
+    view: OpenView,
 }
 
 impl OpenOptions {
     /// `O_RDONLY`.
-    pub const READ: OpenOptions =
-        OpenOptions { access: READ, create: None, exclusive: false, truncate: false, append: false, nofollow: false };
+    pub const READ: OpenOptions = OpenOptions {
+        access: READ,
+        create: None,
+        exclusive: false,
+        truncate: false,
+        append: false,
+        nofollow: false,
+        view: OpenView::Leased,
+    };
     /// `O_WRONLY`.
     pub const WRITE: OpenOptions = OpenOptions { access: WRITE, ..OpenOptions::READ };
     /// `O_RDWR`.
@@ -64,6 +72,12 @@ impl OpenOptions {
         OpenOptions { nofollow: true, ..self }
     }
 
+    /// For a call that opens, reads and closes: reads may miss the writes that follow the open.
+    #[doc(hidden)]
+    pub const fn for_one_call(self) -> OpenOptions {
+        OpenOptions { view: OpenView::Current, ..self }
+    }
+
     /// The access that opening an existing file needs.
     fn needed_access(self) -> u32 {
         self.access | if self.truncate { WRITE } else { 0 }
@@ -77,6 +91,7 @@ pub struct PathFile {
     handle: HandleId,
     /// The handle alone cannot tell: a read-only open that truncates has a write handle.
     is_writable: bool,
+    view: OpenView,
     /// Releases the handle after a drop on any thread. `None` after a close.
     runtime: Option<tokio::runtime::Handle>,
 }
@@ -94,7 +109,14 @@ impl PathClient {
                 // The number of an inode in a snapshot is only valid while it is held.
                 self.client.hold(attr.inode, true);
                 let (is_writable, runtime) = (options.access & WRITE != 0, Some(tokio::runtime::Handle::current()));
-                return Ok(PathFile { paths: self.clone(), inode: attr.inode, handle, is_writable, runtime });
+                return Ok(PathFile {
+                    paths: self.clone(),
+                    inode: attr.inode,
+                    handle,
+                    is_writable,
+                    view: options.view,
+                    runtime,
+                });
             }
         }
         Err(Errno::ESTALE.into())
@@ -132,7 +154,10 @@ impl PathClient {
             if options.truncate {
                 self.clear_foreign_setgid(attr).await?;
             }
-            self.client.open(attr.inode, self.open_mode(options)).await
+            let mode = self.open_mode(options);
+            let opened = self.client.open_view(attr.inode, mode, options.view).await?;
+            self.client.note_open(&opened, mode, None);
+            Ok(opened)
         };
         none_if(Errno::ENOENT, Box::pin(open).await)
     }
@@ -152,6 +177,9 @@ impl PathClient {
 impl PathFile {
     /// Like pread(2). Returns at most 8 MiB, and no bytes at the end of the file.
     pub async fn read(&self, offset: u64, length: usize) -> Result<Bytes, FsError> {
+        if self.view == OpenView::Leased {
+            return self.paths.client.read_fresh(self.handle, offset, length).await;
+        }
         self.paths.client.read(self.handle, offset, length).await
     }
 

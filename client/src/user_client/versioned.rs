@@ -9,7 +9,7 @@ use bytes::Bytes;
 use pando_types::{Errno, FsError, InodeId};
 
 use super::UserClient;
-use crate::file::handle::{HandleId, OpenMode};
+use crate::file::handle::{HandleId, OpenMode, OpenView};
 
 /// The bytes that are read at once.
 const READ_BYTES: u64 = 1 << 20;
@@ -26,7 +26,7 @@ impl UserClient {
     /// Opens a file that the user may read. Its reads count for `directory`. ENOENT, ESTALE.
     pub async fn open(&self, inode: InodeId, directory: Option<InodeId>) -> Result<VersionedFile, FsError> {
         let mode = OpenMode { read: true, ..OpenMode::default() };
-        let opened = Box::pin(self.client().open_unnoted(inode, mode)).await?;
+        let opened = Box::pin(self.client().open_view(inode, mode, OpenView::Committed)).await?;
         self.client().allow_session_for_reports();
         self.client().note_open(&opened, mode, directory);
         self.client().hold(inode, true);

@@ -139,7 +139,7 @@ impl ClusterTransport {
     }
 
     async fn read_range(&self, range: &PathRange) -> Result<Vec<u8>, FsError> {
-        let file = Arc::new(self.paths.open(as_path(&range.path), OpenOptions::READ).await?);
+        let file = Arc::new(self.paths.open(as_path(&range.path), OpenOptions::READ.for_one_call()).await?);
         let length = file.stat().await?.size.saturating_sub(range.offset).min(range.length);
         let mut bytes = room_for(length)?;
         read_pieces(&file, range.offset, length as usize, |_, piece| bytes.extend_from_slice(piece)).await?;
@@ -222,7 +222,7 @@ impl Transport for ClusterTransport {
 
     fn fill_each(&self, destinations: Vec<Destination<'_>>, signals: &Signals) -> Outcomes<usize> {
         let fills = destinations.into_iter().map(|(range, buffer)| async move {
-            let file = Arc::new(self.paths.open(as_path(&range.path), OpenOptions::READ).await?);
+            let file = Arc::new(self.paths.open(as_path(&range.path), OpenOptions::READ.for_one_call()).await?);
             fill(&file, range.offset, buffer).await
         });
         self.each(signals, fills)

@@ -90,7 +90,7 @@ impl Requester {
     /// The inode that has the last name of a key, of any kind.
     pub async fn last_of(&self, path: &KeyPath, key: &ObjectKey, content: bool) -> ApiResult<Option<ObjectInode>> {
         let Some(parent) = path.directories.get(key.parents.len()) else { return Ok(None) };
-        Ok(self.caller.find(parent, &key.name, content).await?)
+        Ok(self.caller.find_current(parent, &key.name, content).await?)
     }
 
     /// The object with a key. Does not check the permission to read its bytes.

@@ -26,6 +26,8 @@ pub(crate) struct OwnHoldings {
     used: BTreeMap<SlotId, Instant>,
     /// When each slot last had an open file.
     open: BTreeMap<SlotId, Instant>,
+    /// When each slot last had a request for the read lease of a file.
+    read: BTreeMap<SlotId, Instant>,
     /// The slots of the files with write leases.
     written: BTreeSet<SlotId>,
     /// The shards that the session has joined.
@@ -78,8 +80,13 @@ impl OwnHoldings {
         self.used.insert(slot, Instant::now());
         self.shards.get(&shard).is_some_and(|known| {
             let is_present = shard == ShardId(0) || matches!(known.recorded, Some(Holdings::Present(_)));
-            !known.certain.has(slot) && (wants_leases || !is_present)
+            !known.certain.has(slot) && (wants_leases || !is_present || self.read.contains_key(&slot))
         })
+    }
+
+    /// Records that the next request wants a lease, even if the client caches no directories.
+    pub(crate) fn note_read(&mut self, slot: SlotId) {
+        self.read.insert(slot, Instant::now());
     }
 
     /// Records a lease. Returns false if it must be ignored.
@@ -96,6 +103,7 @@ impl OwnHoldings {
         let now = Instant::now();
         self.open.extend(slots.map(|slot| (slot, now)));
         self.open.retain(|_, at| now < *at + IDLE_TIME);
+        self.read.retain(|_, at| now < *at + IDLE_TIME);
         self.used.retain(|_, at| now < *at + IDLE_TIME);
     }
 
@@ -127,7 +135,11 @@ impl OwnHoldings {
             Holdings::Away
         } else {
             let written = slots.iter().flat_map(|(first, last)| self.written.range(first..=last));
-            Holdings::Present(SlotMask::of(written.copied()).union(if wants_leases { used } else { SlotMask::NONE }))
+            Holdings::Present(SlotMask::of(written.copied()).union(if wants_leases {
+                used
+            } else {
+                within(&self.read)
+            }))
         };
         let known = self.shards.get_mut(&shard).filter(|known| known.recorded != Some(holdings))?;
         self.number += 1;

@@ -118,10 +118,12 @@ impl Leases {
     /// A file has no quiet period: without the lease, each read would cost more than a recall.
     fn grant_on_file(&self, session: SessionId, file: InodeId, now: Instant) -> bool {
         let mut stripe = self.stripe(file);
+        // Readers of many small files must leave room for the leases of directories.
+        let has_room = || self.count.load(Ordering::Relaxed) < self.count_max / 2;
         if let Some(entry) = stripe.directories.get_mut(&file) {
             entry.reserved = None;
         }
-        self.grant_in(stripe, session, file, now, || true)
+        self.grant_in(stripe, session, file, now, has_room)
     }
 
     fn grant_in(
@@ -331,7 +333,7 @@ impl Leader {
     /// Grants a lease on the content of one file, which no directory's lease covers.
     pub(super) fn grant_file_lease(&self, client: SessionId, file: InodeId) -> bool {
         let now = Instant::now();
-        self.clients.accepts_leases(client, now) && self.leases.grant_on_file(client, file, now)
+        self.clients.receives_recalls(client, now) && self.leases.grant_on_file(client, file, now)
     }
 
     /// The leases that cover `files`: of their directories, of their inode ranges, and their own.

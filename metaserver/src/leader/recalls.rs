@@ -136,6 +136,11 @@ impl Clients {
         self.with_queue(session, |queue| queue.listener.keeps && queue.has_valid_leases(now)).unwrap_or(false)
     }
 
+    /// The same for a client that may cache nothing but the content of its open files.
+    pub(super) fn receives_recalls(&self, session: SessionId, now: Instant) -> bool {
+        self.with_queue(session, |queue| queue.has_valid_leases(now)).unwrap_or(false)
+    }
+
     /// Whether the client has dropped all leases from before `term`.
     pub(super) fn is_attached(&self, session: SessionId, term: u64) -> bool {
         self.with_queue(session, |queue| queue.is_attached && queue.term == term).unwrap_or(false)

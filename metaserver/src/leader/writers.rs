@@ -72,6 +72,7 @@ struct ShareCall {
     ticket: u64,
     is_clean: bool,
     wants_neighbours: bool,
+    wants_read_lease: bool,
     deadline: Instant,
 }
 
@@ -161,7 +162,15 @@ impl Leader {
         let mut table = self.writer_table();
         let ticket = ticket.filter(|ticket| table.has_issued(*ticket)).unwrap_or_else(|| table.next_number());
         let deadline = Instant::now() + ANSWER_AFTER;
-        ShareCall { inode, session, ticket, is_clean: false, wants_neighbours: false, deadline }
+        ShareCall {
+            inode,
+            session,
+            ticket,
+            is_clean: false,
+            wants_neighbours: false,
+            wants_read_lease: false,
+            deadline,
+        }
     }
 
     /// Waits until the clients of an earlier leader have claimed their uncommitted changes.
@@ -181,8 +190,9 @@ impl Leader {
         if self.file_size(inode).is_none() {
             return Ok(Sharing::Ready(Granted::default()));
         }
-        let ShareFile { ticket, is_clean, wants_neighbours, .. } = *request;
-        let call = ShareCall { is_clean, wants_neighbours, ..self.begin_call(inode, session, ticket) };
+        let ShareFile { ticket, is_clean, wants_neighbours, wants_read_lease, .. } = *request;
+        let call =
+            ShareCall { is_clean, wants_neighbours, wants_read_lease, ..self.begin_call(inode, session, ticket) };
         let granted = match request.intent {
             FileIntent::Size { is_writer } => self.recall_for_read(call, None, is_writer).await.then(Granted::default),
             FileIntent::Read { range, is_writer } => {
@@ -238,7 +248,9 @@ impl Leader {
 
     /// The lease comes first: a writer that this check misses recalls it.
     fn lease_for_reading(&self, call: ShareCall) -> bool {
-        self.grant_file_lease(call.session, call.inode) && !self.has_other_writer(call.inode, call.session)
+        call.wants_read_lease
+            && self.grant_file_lease(call.session, call.inode)
+            && !self.has_other_writer(call.inode, call.session)
     }
 
     async fn lease_if_free(&self, call: ShareCall, is_certain: bool) -> Result<Option<Granted>, FsError> {

@@ -36,8 +36,6 @@ pub(crate) struct CachedFile {
     pub(crate) handles: BTreeSet<u64>,
     /// The handles that write through pages.
     pub(crate) cached_writers: BTreeSet<u64>,
-    /// The client has had all of other mounts' writes at some time after this moment.
-    pub(crate) refreshed: Moment,
     /// False while the file is read with direct I/O only.
     pub(crate) has_pages: bool,
     /// From this offset on, cached pages may hold zeros that are not the file's.

@@ -200,3 +200,17 @@ def test_overlay_can_have_its_upper_layer_on_a_mount(nodes, tmp_path):
         subprocess.run(["umount", tmp_path], check=True)
     assert sorted(os.listdir(nodes[1] / "upper")) == ["new", "old"]
     assert (nodes[1] / "upper/old").is_char_device()
+
+
+def test_copy_and_seek_see_what_another_mount_writes_after_the_open(nodes):
+    (nodes[0] / "source").write_bytes(b"old")
+    with (
+        (nodes[1] / "source").open("rb") as source,
+        (nodes[1] / "copy").open("wb") as copy,
+        (nodes[0] / "source").open("r+b") as writer,
+    ):
+        os.pwrite(writer.fileno(), b"new", 0)
+        assert os.copy_file_range(source.fileno(), copy.fileno(), 3) == 3
+        os.pwrite(writer.fileno(), b"far", 1 << 20)
+        assert os.lseek(source.fileno(), 1 << 19, os.SEEK_DATA) == 1 << 20
+    assert (nodes[1] / "copy").read_bytes() == b"new"

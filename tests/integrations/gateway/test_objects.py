@@ -47,6 +47,19 @@ class Objects(GatewayTest):
                 self.get(key, Range=f"bytes={size}-")
         self.assertEqual(len(os.listdir(self.folder / "a/b")), 7)
 
+    def test_head_and_get_see_writes_that_a_mount_has_not_synced(self):
+        expected = b""
+        with (self.folder / "log").open("wb", buffering=0) as log:
+            for size in (5, 5, MIB, 5):
+                part = os.urandom(size)
+                log.write(part)
+                expected += part
+                self.assertEqual(self.get("log"), expected)
+                log.write(b"!")
+                expected += b"!"
+                head = self.s3.head_object(**self.at("log"))
+                self.assertEqual(head["ContentLength"], len(expected))
+
     def test_a_write_on_the_mount_changes_the_etag_and_ends_the_metadata(self):
         headers = {"ContentType": "text/x", "ContentEncoding": "gzip", "Tagging": "a=b%20c"}
         self.put("k", b"old", Metadata={"m": "1", "mtime": "5"}, **headers)

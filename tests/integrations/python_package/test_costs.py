@@ -228,3 +228,15 @@ def test_large_read_holds_its_bytes_once(fs):
         return peak_bytes() - before
 
     assert in_child(growth) < 320 * MIB
+
+
+def test_reads_of_an_open_file_need_no_requests():
+    monitor = f"127.0.0.1:{harness.free_port()}"
+    with harness.up("--http", monitor) as up, pando.connect(up.address) as fs:
+        (up.mount / "samples").write_bytes(content(1, 100_000))
+        with fs.open("samples", "rb", buffering=0) as file:
+            # A new session takes leases after its first polls.
+            time.sleep(1)
+            before = server_requests(monitor)
+            assert b"".join(file.read(100) for _ in range(1000)) == content(1, 100_000)
+            assert server_requests(monitor) - before < 50

@@ -91,3 +91,24 @@ def test_file_whose_bytes_a_quota_has_dropped_is_not_synced_or_renamed():
                     call()
                 assert refusal.value.errno == errno.EDQUOT
             assert fs.read("good") == b"good"
+
+
+@pytest.mark.parametrize("mode", ["rb", "r+b"])
+def test_open_file_and_batches_see_writes_that_another_client_has_not_synced(up, fs, local, mode):
+    fs.write("rows", b"")
+    with (
+        pando.connect(f"{up.address}/{local.name}") as other,
+        other.open("rows", "r+b", buffering=0) as writer,
+        fs.open("rows", mode, buffering=0) as reader,
+    ):
+        for step in range(1, 10):
+            assert reader.read(10) == b""
+            data = bytes([step]) * 5000 * step
+            writer.seek(0)
+            writer.write(data)
+            if step % 3 == 1:
+                assert fs.stat_many(["rows"])[0].st_size == len(data)
+            if step % 3 == 2:
+                assert fs.read_many(["rows"]) == [data]
+            reader.seek(0)
+            assert reader.read(100_000) == data

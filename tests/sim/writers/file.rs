@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use pando_client::{Client, HandleId, InheritedHandle, Locking, OpenMode};
 use pando_types::file_lock::{Flavour, LAST_BYTE, Lock, Owner};
-use pando_types::{FileRange, FsError, InodeId, SessionId};
+use pando_types::{FsError, InodeId, SessionId};
 use tokio::time::{Instant, sleep};
 
 use super::machine::{Machine, crashed};
@@ -66,14 +66,8 @@ impl SimFile<'_> {
 
     /// As a mount, which makes the writes of others visible first.
     pub async fn read_fresh(&self, offset: u64, length: usize) -> Result<Bytes, FsError> {
-        self.call("fresh read", move |client, handle| async move {
-            let range = FileRange { offset, length: length as u64 };
-            if !client.is_current(handle, range, Default::default())? {
-                client.refresh_range(handle, range).await?;
-            }
-            client.read(handle, offset, length).await
-        })
-        .await
+        self.call("fresh read", move |client, handle| async move { client.read_fresh(handle, offset, length).await })
+            .await
     }
 
     /// The page faults of a shared mapping.

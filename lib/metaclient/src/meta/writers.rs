@@ -37,8 +37,14 @@ impl Meta {
         let inode = request.inode;
         let begun = Instant::now();
         while begun.elapsed() < WAIT_MAX {
-            if !matches!(request.intent, FileIntent::Size { .. } | FileIntent::Read { .. }) {
+            let only_reads = matches!(request.intent, FileIntent::Size { .. } | FileIntent::Read { .. });
+            if !only_reads || request.wants_read_lease {
                 self.join(inode).await?;
+            }
+            if request.wants_read_lease {
+                self.leases().holdings.lock().note_read(inode.slot());
+                // A declaration voids the leases of the requests that have begun before it.
+                self.calls.use_slot(inode.slot(), self.connection().deadline()).await?;
             }
             let sent = self.leases().now();
             let recall_count = self.leases().recall_count();

@@ -33,6 +33,23 @@ pub struct ShareFile {
     pub is_clean: bool,
     /// With a lease it also gets the unused files of the same directory and inode range.
     pub wants_neighbours: bool,
+    /// The sender will read again, and takes a lease on the content if nobody else writes it.
+    pub wants_read_lease: bool,
+}
+
+impl ShareFile {
+    /// A first attempt that wants only the attributes.
+    pub fn new(inode: InodeId, intent: FileIntent) -> ShareFile {
+        ShareFile {
+            inode,
+            intent,
+            ticket: None,
+            wants_content: false,
+            is_clean: false,
+            wants_neighbours: false,
+            wants_read_lease: false,
+        }
+    }
 }
 
 /// What the sender of a [`ShareFile`] is about to do. With `is_writer` it has the file open for

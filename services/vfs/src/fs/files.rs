@@ -6,7 +6,7 @@ use std::iter::successors;
 
 use pando_client::{Client, HandleId, OpenMode, Opened, SeekTo};
 use pando_types::command::{AttrChange, NewNode};
-use pando_types::{Attr, Errno, FileKind, FileName, FsError, InodeId};
+use pando_types::{Attr, Errno, FileKind, FileName, FileRange, FsError, InodeId};
 
 use super::squash::Need;
 use super::{CreateArgs, EntryReply, KernelRequest};
@@ -52,7 +52,6 @@ impl KernelRequest {
             self.fs.executing_files.may_truncate(inode).await?;
             self.clear_setgid_for_change(inode).await.map_err(|error| self.stale_if_removed(inode, error))?;
         }
-        let since = self.client.moment();
         let open = self.client.open_unnoted(inode, mode);
         let opened = match self.with_truncation(inode, mode.truncate.then_some(0), open).await {
             // The file was removed and may have been created again. After ESTALE the kernel walks
@@ -69,9 +68,7 @@ impl KernelRequest {
             // mount has appended.
             self.fs.kernel_cache.drop_attributes(inode);
         }
-        let reply = self.open_reply(&opened, mode, flags);
-        self.note_refreshed(inode, since);
-        Ok(reply)
+        Ok(self.open_reply(&opened, mode, flags))
     }
 
     /// Creates and opens a file whose name was absent at the kernel's lookup.
@@ -328,6 +325,8 @@ impl KernelRequest {
             libc::SEEK_HOLE => SeekTo::Hole,
             _ => return Err(Errno::EINVAL.into()),
         };
+        let inode = self.client.handle_attr(HandleId(handle))?.inode;
+        self.refresh(inode, handle, FileRange::between(offset, u64::MAX)).await?;
         let found = self.client.seek(HandleId(handle), offset, to).await?;
         Ok(i64::try_from(found).map_err(|_| Errno::EFBIG)?)
     }
@@ -335,6 +334,8 @@ impl KernelRequest {
     /// Copies from (handle, offset) to (inode, handle, offset). May copy less than `length`.
     pub async fn copy(&self, from: (u64, u64), to: (InodeId, u64, u64), length: u64) -> Result<u32, FsError> {
         let length = length.min(COPY_BYTES_MAX);
+        let source = self.client.handle_attr(HandleId(from.0))?.inode;
+        self.refresh(source, from.0, FileRange::between(from.1, from.1.saturating_add(length))).await?;
         self.clear_setgid_for_change(to.0).await?;
         let copied = self.client.copy_range(HandleId(from.0), from.1, HandleId(to.1), to.2, length).await?;
         if copied > 0 {

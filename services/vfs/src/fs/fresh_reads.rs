@@ -6,27 +6,21 @@
 
 use std::time::Duration;
 
-use pando_client::{HandleId, Moment};
+use pando_client::HandleId;
 use pando_types::{Attr, FileRange, FsError, InodeId};
 
 use super::KernelRequest;
 
 impl KernelRequest {
-    /// Records that a request after `since` has brought the file up to date.
-    pub(super) fn note_refreshed(&self, inode: InodeId, since: Moment) {
-        self.fs.pages.with(inode, |file| file.refreshed = file.refreshed.max(since));
-    }
-
     fn is_fresh(&self, inode: InodeId, handle: u64, range: FileRange) -> Result<bool, FsError> {
-        let since = self.fs.pages.with(inode, |file| file.refreshed).unwrap_or_default();
-        Ok(self.client.is_current(HandleId(handle), range, since)? || self.attr_lease(inode, since).is_some())
+        let since = self.client.refreshed(HandleId(handle))?;
+        Ok(self.client.is_current(HandleId(handle), range)? || self.attr_lease(inode, since).is_some())
     }
 
     /// Has other mounts commit their writes to a range, unless a lease proves that there are none.
     pub(super) async fn refresh(&self, inode: InodeId, handle: u64, range: FileRange) -> Result<(), FsError> {
         if self.client.has_write_leases() && !self.is_fresh(inode, handle, range)? {
-            let since = Box::pin(self.client.refresh_range(HandleId(handle), range)).await?;
-            self.note_refreshed(inode, since);
+            Box::pin(self.client.refresh_range(HandleId(handle), range)).await?;
         }
         Ok(())
     }
@@ -45,7 +39,7 @@ impl KernelRequest {
         {
             let answer = self.fetch_attr(inode).await?;
             if needs_size_only || !self.client.is_written_elsewhere(inode, since) {
-                self.note_refreshed(inode, since);
+                self.client.note_refreshed(HandleId(handle), since)?;
                 return Ok(answer);
             }
         }
