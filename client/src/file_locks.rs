@@ -350,6 +350,23 @@ impl Locks {
         self.files.get(&inode).is_some_and(|file| file.with(|state| !state.table.is_empty()))
     }
 
+    /// The same, for an exclusive lock that begins at this byte.
+    #[doc(hidden)]
+    pub fn has_exclusive_at(&self, inode: InodeId, start: u64) -> bool {
+        let is_wanted = |lock: &Lock| lock.exclusive && lock.start == start;
+        self.files.get(&inode).is_some_and(|file| file.state.lock().table.locks().iter().any(is_wanted))
+    }
+
+    /// Whether a program relies on a lock on the file that has ended with its session.
+    #[doc(hidden)]
+    pub fn has_lost(&self, inode: InodeId) -> bool {
+        let session = self.meta.session();
+        self.files.get(&inode).is_some_and(|file| {
+            let state = file.state.lock();
+            !state.lost.is_empty() || !state.table.is_empty() && state.session != session
+        })
+    }
+
     /// The host of the client that holds a lock, if its shard knows that.
     #[doc(hidden)]
     pub async fn host_of(&self, inode: InodeId, held: Lock) -> Option<String> {

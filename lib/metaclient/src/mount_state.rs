@@ -74,6 +74,7 @@ pub enum StateKind {
     Fencing = 28,
     UnansweredRemoval = 29,
     MappedPages = 30,
+    OpenDatabase = 31,
 }
 
 /// The content of the records of one kind.

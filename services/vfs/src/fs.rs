@@ -91,7 +91,7 @@ pub struct Vfs {
     appending: DashSet<HandleId, RandomState>,
     executing_files: ExecutingFiles,
     ledger: LockLedger,
-    refused_writers: shared_memory::RefusedWriters,
+    databases: shared_memory::OpenDatabases,
     interrupts: Interrupts,
     abandoned: serve::AbandonedRequests,
     /// When a query about the root last timed out.
@@ -126,7 +126,7 @@ impl Vfs {
             appending: DashSet::default(),
             executing_files: ExecutingFiles::default(),
             ledger: LockLedger::new(state),
-            refused_writers: shared_memory::RefusedWriters::default(),
+            databases: shared_memory::OpenDatabases::default(),
             interrupts: Interrupts::default(),
             abandoned: serve::AbandonedRequests::default(),
             root_timed_out: Mutex::default(),

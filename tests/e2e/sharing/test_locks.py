@@ -7,6 +7,7 @@ import socket
 import sqlite3
 import time
 
+import harness
 import pytest
 
 from .ranks import metadata_requests, run_ranks
@@ -98,17 +99,19 @@ def test_sqlite_in_wal_mode_is_refused_on_a_second_mount_until_the_first_closes_
     second.close()
 
 
-def test_only_the_first_mount_writes_a_database_that_is_locked_like_lmdb(mounts, nodes):
-    def open_database(node):
-        lock = (node / "lock.mdb").open("a+b")
-        try:
-            fcntl.lockf(lock, fcntl.LOCK_EX | fcntl.LOCK_NB, 1)
-        except OSError:
-            fcntl.lockf(lock, fcntl.LOCK_SH, 1)
-        data = (node / "data.mdb").open("a+b", buffering=0)
+def open_database(node):
+    """Makes the calls of LMDB."""
+    lock = (node / "lock.mdb").open("a+b")
+    try:
+        fcntl.lockf(lock, fcntl.LOCK_EX | fcntl.LOCK_NB, 1)
+    except OSError:
         fcntl.lockf(lock, fcntl.LOCK_SH, 1)
-        return lock, data
+    data = (node / "data.mdb").open("a+b", buffering=0)
+    fcntl.lockf(lock, fcntl.LOCK_SH, 1)
+    return lock, data
 
+
+def test_only_the_first_mount_writes_a_database_that_is_locked_like_lmdb(mounts, nodes):
     first = open_database(nodes[0])
     second = open_database(nodes[1])
     first[1].write(b"first")
@@ -122,3 +125,26 @@ def test_only_the_first_mount_writes_a_database_that_is_locked_like_lmdb(mounts,
     again[1].write(b"second")
     for file in again:
         file.close()
+
+
+def test_second_mount_gets_no_page_of_a_changed_database_even_after_a_replacement(cluster, nodes):
+    mount = cluster.mount_at(cluster.folder / "second")
+    node = mount.point / nodes[0].name
+    (nodes[0] / "data.mdb").write_bytes(b"old")
+    files = open_database(nodes[0]) + open_database(node)
+    # Each reader locks the byte of its process id. Another process must not end the refusal.
+    fcntl.lockf(files[2], fcntl.LOCK_EX, 1, os.getpid())
+    run_ranks(lambda _rank, node, _barrier: len(open_database(node)), [node])
+    worker = mount.serving_pid
+    harness.under_test().run("mount", "--replace", mount.point)
+    mount.wait_for_successor(worker)
+    assert (node / "data.mdb").read_bytes() == b"old"
+    with pytest.raises(OSError, match=os.strerror(errno.EIO)):
+        files[3].write(b"second")
+    files[1].write(b"new")
+    with pytest.raises(OSError, match=os.strerror(errno.EIO)):
+        (node / "data.mdb").read_bytes()
+    for file in files:
+        file.close()
+    assert (node / "data.mdb").read_bytes() == b"oldnew"
+    mount.kill()

@@ -171,8 +171,11 @@ impl KernelRequest {
     /// Writes without waiting. `None` means that nothing was written and that the front end must
     /// call [`Self::write`].
     pub fn try_write(&self, args: WriteArgs, data: &[u8]) -> Option<Result<u32, FsError>> {
-        if self.is_repeated() || self.is_synchronous || args.from_page || self.fs.refused_writers.contains(args.inode) {
+        if self.is_repeated() || self.is_synchronous || args.from_page {
             return None;
+        }
+        if let Err(error) = self.check_sole_writer(args.inode) {
+            return Some(Err(error));
         }
         if self.may_clear_setgid(args) && self.loses_setgid(args.inode) || self.write_exposes_padding(args, data.len())
         {

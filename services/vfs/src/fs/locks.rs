@@ -86,9 +86,13 @@ impl KernelRequest {
             self.check_sqlite(args.inode, wanted).await?;
         }
         let may_join_lmdb = self.may_join_lmdb(args.inode, &wanted);
+        let may_own_lmdb = self.may_own_lmdb(args.inode, &wanted);
         self.take_lock(args, wanted, wait).await?;
         self.note_lmdb_owner(args.inode, &wanted);
-        if may_join_lmdb { Box::pin(self.note_lmdb_user(args.inode, wanted)).await } else { Ok(()) }
+        if may_join_lmdb || may_own_lmdb {
+            Box::pin(self.note_lmdb(args.inode, wanted, may_join_lmdb)).await?;
+        }
+        Ok(())
     }
 
     async fn take_lock(&self, args: LockArgs, wanted: Lock, wait: bool) -> Result<(), FsError> {

@@ -2,11 +2,14 @@
 //!
 //! Each kernel has its own copy of a mapped page, so SQLite in WAL mode and LMDB would lose
 //! transactions without an error. Both hold a shared lock on one byte of that file while they use
-//! it. Invariant: the first mount with that lock is never refused.
+//! it. Invariant: the first mount with that lock is not refused while it has the lock.
 
 use dashmap::DashMap;
+use pando_client::HandleId;
+use pando_client::mount_state::{MountState, Saved, StateKind, StateRecord};
 use pando_types::file_lock::{Flavour, Lock};
 use pando_types::{Errno, FileName, FsError, InodeId, SessionId};
+use serde::{Deserialize, Serialize};
 
 use super::KernelRequest;
 
@@ -15,29 +18,41 @@ const SQLITE_BYTE: u64 = 128;
 /// The byte of `lock.mdb` or `NAME-lock` that each process of LMDB locks.
 const LMDB_BYTE: u64 = 0;
 
-/// The data files of LMDB that this mount may only read.
+/// The LMDB databases that programs on this mount have open, by their data files.
 #[derive(Default)]
-pub(super) struct RefusedWriters(DashMap<InodeId, OtherUser>);
+pub(super) struct OpenDatabases(DashMap<InodeId, (OpenDatabase, StateRecord)>);
 
-#[derive(Clone)]
-struct OtherUser {
+#[derive(Clone, Serialize, Deserialize)]
+struct OpenDatabase {
+    data_file: InodeId,
     lock_file: InodeId,
-    host: String,
+    /// The version of the data file when this mount opened the database.
+    version: u64,
+    /// Set if another mount had it open then.
+    other_host: Option<String>,
 }
 
-impl RefusedWriters {
-    pub(super) fn contains(&self, data_file: InodeId) -> bool {
-        self.0.contains_key(&data_file)
+impl Saved for OpenDatabase {
+    const KIND: StateKind = StateKind::OpenDatabase;
+}
+
+impl OpenDatabases {
+    pub(super) fn inherit(&self, state: &MountState) -> Result<(), FsError> {
+        for (database, record) in state.inherit::<OpenDatabase>()? {
+            self.0.insert(database.data_file, (database, record));
+        }
+        Ok(())
     }
+}
+
+fn is_on_byte(lock: &Lock, byte: u64) -> bool {
+    lock.flavour == Flavour::Range && lock.start == byte && lock.end == byte
 }
 
 impl KernelRequest {
     /// Whether this would be the mount's first lock on the file, and is on that one byte.
     fn is_first_lock_on(&self, inode: InodeId, wanted: &Lock, byte: u64) -> bool {
-        wanted.flavour == Flavour::Range
-            && wanted.start == byte
-            && wanted.end == byte
-            && !self.client.locks().has_any(inode)
+        is_on_byte(wanted, byte) && !self.client.locks().has_any(inode)
     }
 
     /// The host of another mount that has a lock on the same byte.
@@ -61,13 +76,18 @@ impl KernelRequest {
         Err(Errno::ENOLCK.into())
     }
 
-    /// Whether this may be LMDB's lock after it has found other users of its database.
+    /// Whether this may be the lock with which the mount's first program joins an LMDB database.
     pub(super) fn may_join_lmdb(&self, inode: InodeId, wanted: &Lock) -> bool {
         !wanted.exclusive && self.is_first_lock_on(inode, wanted, LMDB_BYTE)
     }
 
-    /// After such a lock: lets this mount only read the database, if another mount came first.
-    pub(super) async fn note_lmdb_user(&self, lock_file: InodeId, wanted: Lock) -> Result<(), FsError> {
+    /// Whether this may be the lock with which the first program shares its database with others.
+    pub(super) fn may_own_lmdb(&self, inode: InodeId, wanted: &Lock) -> bool {
+        !wanted.exclusive && is_on_byte(wanted, LMDB_BYTE) && self.client.locks().has_exclusive_at(inode, LMDB_BYTE)
+    }
+
+    /// After either lock: records the database, and who else has it open if this mount `joins`.
+    pub(super) async fn note_lmdb(&self, lock_file: InodeId, wanted: Lock, joins: bool) -> Result<(), FsError> {
         let path = self.client.last_known_path(lock_file);
         let data_name = match path.rsplit('/').next().unwrap_or_default() {
             "lock.mdb" => Some("data.mdb"),
@@ -75,35 +95,70 @@ impl KernelRequest {
         };
         let Some((name, parent)) = data_name.zip(self.fs.inodes.parent(lock_file)) else { return Ok(()) };
         let Ok(name) = FileName::new(name.as_bytes()) else { return Ok(()) };
-        let data_file = match self.client.lookup(parent, &name).await {
+        let data = match self.client.lookup(parent, &name).await {
             Err(error) if error.errno == Errno::ENOENT => return Ok(()),
-            found => found?.inode,
+            found => found?,
         };
-        let refused = &self.fs.refused_writers.0;
-        refused.retain(|_, other| other.lock_file != lock_file && self.client.locks().has_any(other.lock_file));
-        if let Some(host) = self.other_host(lock_file, wanted).await? {
-            refused.insert(data_file, OtherUser { lock_file, host });
+        let other_host = if joins { self.other_host(lock_file, wanted).await? } else { None };
+        if let Some(host) = &other_host {
+            tracing::info!(
+                file = path,
+                host,
+                "another mount has this LMDB database open; it works here only unchanged"
+            );
+        }
+        let databases = &self.fs.databases.0;
+        databases.retain(|_, (database, _)| self.is_in_use(database));
+        // The programs that have lost their locks still rely on the version of their open.
+        if !self.client.locks().has_lost(lock_file) || !databases.contains_key(&data.inode) {
+            let database = OpenDatabase { data_file: data.inode, lock_file, version: data.version, other_host };
+            let record = self.client.mount_state().add(|| database.clone());
+            databases.insert(data.inode, (database, record));
         }
         Ok(())
     }
 
-    /// Forgets another mount's use of a database, once a program has the database to itself.
+    /// Forgets the last use of a database, once a program has the database to itself.
     pub(super) fn note_lmdb_owner(&self, lock_file: InodeId, taken: &Lock) {
-        if taken.exclusive && taken.flavour == Flavour::Range && taken.start == LMDB_BYTE && taken.end == LMDB_BYTE {
-            self.fs.refused_writers.0.retain(|_, other| other.lock_file != lock_file);
+        if taken.exclusive && is_on_byte(taken, LMDB_BYTE) && !self.client.locks().has_lost(lock_file) {
+            self.fs.databases.0.retain(|_, (database, _)| database.lock_file != lock_file);
         }
     }
 
-    /// EIO for a write to an LMDB database that another mount has opened first.
+    fn is_in_use(&self, database: &OpenDatabase) -> bool {
+        self.client.locks().has_any(database.lock_file) || self.client.locks().has_lost(database.lock_file)
+    }
+
+    /// The database of a data file, if another mount may write it.
+    fn foreign_database(&self, data_file: InodeId) -> Option<OpenDatabase> {
+        let database = self.fs.databases.0.get(&data_file)?.0.clone();
+        let locks = self.client.locks();
+        let is_second = database.other_host.is_some() && locks.has_any(database.lock_file);
+        (is_second || locks.has_lost(database.lock_file)).then_some(database)
+    }
+
+    /// EIO for a write to such a database.
     pub(super) fn check_sole_writer(&self, inode: InodeId) -> Result<(), FsError> {
-        let refused = &self.fs.refused_writers.0;
-        let Some(OtherUser { lock_file, host }) = refused.get(&inode).map(|other| other.clone()) else { return Ok(()) };
-        if !self.client.locks().has_any(lock_file) {
-            refused.remove(&inode);
-            return Ok(());
+        self.foreign_database(inode).map_or(Ok(()), |database| Err(self.refuse_lmdb(database)))
+    }
+
+    /// After a read: EIO if such a database has changed. Its writer does not see this mount's
+    /// readers, and reuses their pages.
+    pub(super) fn check_unchanged_database(&self, inode: InodeId, handle: HandleId) -> Result<(), FsError> {
+        match self.foreign_database(inode) {
+            Some(database) if self.client.handle_attr(handle)?.version != database.version => {
+                Err(self.refuse_lmdb(database))
+            }
+            _ => Ok(()),
         }
-        let file = self.client.last_known_path(inode);
-        tracing::error!(file, host, "only the first mount that opens an LMDB database can write it");
-        Err(FsError::unavailable(format!("the LMDB database {file} was opened on {host} first")))
+    }
+
+    fn refuse_lmdb(&self, database: OpenDatabase) -> FsError {
+        let file = self.client.last_known_path(database.data_file);
+        match database.other_host {
+            Some(host) => tracing::error!(file, host, "an LMDB database that is written works only on its first mount"),
+            None => tracing::error!(file, "this mount has lost its lock on an LMDB database; open the database again"),
+        }
+        FsError::unavailable(format!("another mount may write the LMDB database {file}"))
     }
 }

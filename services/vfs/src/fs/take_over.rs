@@ -65,6 +65,7 @@ impl Vfs {
         let state = self.client.mount_state();
         self.restarts.get_or_init(|| restarts);
         self.directories.inherit()?;
+        self.databases.inherit(state)?;
 
         let locking = self.ledger.inherit()?;
         let mut handles = state.inherit::<SavedHandle>()?;
