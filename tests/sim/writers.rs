@@ -213,7 +213,7 @@ fn late_commit_fails_and_overwrites_no_later_write() {
 
 #[test]
 fn ranks_keep_their_alternating_rows_through_outages() {
-    run_seeds("writers/rows", 4);
+    run_seeds("writers/rows", 8);
 }
 
 #[test]

@@ -16,8 +16,8 @@ use tokio::sync::RwLockReadGuard;
 
 use crate::file::Files;
 use crate::file::handle::HandleId;
+use crate::file::metadata::is_outage;
 use crate::file::open_file::OpenFile;
-use crate::file::sharing::is_outage;
 use crate::file::state::FileState;
 use crate::file::state::page_bases::{PageBase, PageCopy};
 use crate::memory::budget::{MemoryGrant, Purpose};

@@ -10,7 +10,7 @@ use pando_metaclient::meta::SharedAnswer;
 use pando_metaclient::sent_commit::{CommitId, SentCommit};
 use pando_types::command::{Commit, DamageChange, LoggedObject, WriteGuard};
 use pando_types::request::{BandwidthGrant, Content, LoggedBytes, ReturnWrites, ShareFile, TakeBandwidth};
-use pando_types::{Attr, Errno, Extent, FsError, InodeId, ProjectId, SegmentId, SessionId, ShardId};
+use pando_types::{Attr, Errno, ErrorKind, Extent, FsError, InodeId, ProjectId, SegmentId, SessionId, ShardId};
 
 use crate::file::receipt::{CommitReceipt, CommitSenders, FileFate};
 use crate::segments::metadata::SegmentMetadata;
@@ -31,6 +31,11 @@ impl OutgoingCommit {
     pub(crate) fn inodes(&self) -> impl Iterator<Item = InodeId> {
         self.commit.files.iter().map(|file| file.inode)
     }
+}
+
+/// Whether a call has failed for lack of a server, or because its session has expired.
+pub(super) fn is_outage(error: &FsError) -> bool {
+    matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Stale)
 }
 
 /// The metadata servers as open files use them. Every call has a deadline.

@@ -13,7 +13,7 @@ use dashmap::{DashMap, DashSet};
 use pando_metaclient::clock::now;
 use pando_metaclient::mount_state::MountState;
 use pando_tasks::WorkerGroup;
-use pando_types::{Attr, Errno, ErrorKind, FileKind, FileRange, FsError, InodeId, SessionId};
+use pando_types::{Attr, Errno, FileKind, FileRange, FsError, InodeId, SessionId};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Semaphore, watch};
 
@@ -24,7 +24,7 @@ use crate::file::commit::packer::Packer;
 use crate::file::grants::{GrantMark, Grants};
 use crate::file::handle::{HandleId, OpenMode, OpenView, Opened};
 use crate::file::losses::Losses;
-use crate::file::metadata::Metadata;
+use crate::file::metadata::{Metadata, is_outage};
 use crate::file::open_file::OpenFile;
 use crate::file::open_handle::FileHandle;
 use crate::file::open_table::{AfterClose, OpenTable, UnlinkGuard};
@@ -286,7 +286,7 @@ impl Files {
     pub(super) fn server_failed(&self, file: &OpenFile, error: &FsError) {
         self.log_failure(file, error);
         file.with(|state| {
-            if error.kind == ErrorKind::Unavailable && !state.is_lost() {
+            if is_outage(error) && !state.is_lost() {
                 state.postpone(error);
             } else {
                 state.fail(error);

@@ -23,7 +23,7 @@ use pando_types::{Attr, Errno, ErrorKind, FileRange, FsError, InodeId};
 use crate::file::Files;
 use crate::file::grants::{GrantMark, SpareLease};
 use crate::file::handle::{HandleId, OpenMode, OpenView};
-use crate::file::metadata::Metadata;
+use crate::file::metadata::{Metadata, is_outage};
 use crate::file::open_file::OpenFile;
 use crate::file::state::FileState;
 use crate::file::state::phase::LeaseOrigin;
@@ -55,10 +55,6 @@ impl Drop for LeaseRequest<'_> {
     fn drop(&mut self) {
         self.0.lease_requests.fetch_sub(1, Ordering::SeqCst);
     }
-}
-
-pub(super) fn is_outage(error: &FsError) -> bool {
-    matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Stale)
 }
 
 fn whole_file(number: u64) -> WriteGrant {
