@@ -264,7 +264,7 @@ impl MountRun<'_> {
             let users = processes::list(&users);
             tracing::warn!(
                 target: LOG_TARGET,
-                "unmounting {}, which is in use by {users}; written data is stored", path.display()
+                "unmounting {}, which is in use by {users}; trying to store the written data", path.display()
             );
         }
         // Only open files can cause the timeout. The mount point is already free in that case.
