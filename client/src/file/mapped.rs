@@ -44,8 +44,24 @@ impl MergedPages {
 /// A range that no other client changes between its read and its write.
 struct LeasedPages<'a> {
     _merging: RwLockReadGuard<'a, ()>,
-    /// The file's content there, if it may differ from what the kernel was given.
-    current: Option<Vec<u8>>,
+    /// Set if the file may differ from what the kernel was given.
+    merge: Option<PageMerge>,
+}
+
+/// The content of a range before and after the changes of a mapping.
+struct PageMerge {
+    current: Vec<u8>,
+    merged: Vec<u8>,
+}
+
+/// What stands in for a copy of some pages.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Fallback {
+    Segment,
+    /// The servers move such a segment within seconds, so these copies get a second share.
+    LoggedSegment,
+    /// The copy is made even without memory for it.
+    Nothing,
 }
 
 fn dropped_pages() -> FsError {
@@ -92,8 +108,15 @@ impl Files {
         let has_data = bases.iter().any(|(_, base)| !matches!(base, PageBase::Zeros));
         // No segment keeps the earlier content of bytes that lie in the inode.
         let may_be_inline = offset < INLINE_BYTES_MAX as u64 && matches!(bases[0].1, PageBase::Current);
+        let fallback = if is_changed || may_be_inline {
+            Fallback::Nothing
+        } else if bases.iter().any(|(_, base)| matches!(base, PageBase::Stored(extent) if extent.segment.is_logged())) {
+            Fallback::LoggedSegment
+        } else {
+            Fallback::Segment
+        };
         if (is_changed || has_data)
-            && let Some(copy) = self.copy_pages(offset, &bytes, is_changed || may_be_inline)
+            && let Some(copy) = self.copy_pages(offset, &bytes, fallback)
         {
             let end = offset + bytes.len() as u64;
             bases = vec![
@@ -105,12 +128,13 @@ impl Files {
         Ok(bytes)
     }
 
-    /// A copy that `is_needed` is made even without memory for it.
-    fn copy_pages(&self, offset: u64, bytes: &[u8], is_needed: bool) -> Option<Arc<PageCopy>> {
+    fn copy_pages(&self, offset: u64, bytes: &[u8], fallback: Fallback) -> Option<Arc<PageCopy>> {
         let length = bytes.len() as u64;
-        let has_room = self.page_copy_bytes.load(Ordering::Relaxed) + length <= self.budget.limit() / COPY_SHARE;
+        let shares = if fallback == Fallback::LoggedSegment { 2 } else { 1 };
+        let has_room =
+            self.page_copy_bytes.load(Ordering::Relaxed) + length <= self.budget.limit() / COPY_SHARE * shares;
         let grant = if has_room { self.budget.try_take(Purpose::Buffer, length) } else { None };
-        let grant = grant.or_else(|| is_needed.then(|| MemoryGrant::none(&self.budget)))?;
+        let grant = grant.or_else(|| (fallback == Fallback::Nothing).then(|| MemoryGrant::none(&self.budget)))?;
         Some(PageCopy::new(offset, bytes.to_vec(), self.page_copy_bytes.clone(), grant))
     }
 
@@ -126,15 +150,14 @@ impl Files {
         let mut is_stopping = self.is_stopping.subscribe();
         let prepared = tokio::select! {
             biased;
-            prepared = self.prepare_pages(&file, range) => Some(prepared?),
+            prepared = self.prepare_pages(&file, range, pages) => Some(prepared?),
             _ = is_stopping.wait_for(|is_stopping| *is_stopping) => None,
         };
-        let Some(LeasedPages { _merging, current }) = prepared else {
+        let Some(LeasedPages { _merging, merge }) = prepared else {
             self.record_unwritten(file.inode, offset..range.end(), None);
             return Err(dropped_pages());
         };
-        let merged = if let Some(current) = current {
-            let merged = Box::pin(self.merge(&file, range, current.clone(), pages)).await?;
+        let merged = if let Some(PageMerge { current, merged }) = merge {
             // The rest of the pages may be another client's, if this one has lost its lease.
             let changed = changed_span(&current, &merged);
             self.write_leased(id, offset + changed.start as u64, &merged[changed]).await?;
@@ -144,7 +167,8 @@ impl Files {
             None
         };
         let may_be_inline = file.query(FileState::size) <= INLINE_BYTES_MAX as u64;
-        let Some(copy) = self.copy_pages(offset, pages, merged.is_some() || may_be_inline) else {
+        let fallback = if merged.is_some() || may_be_inline { Fallback::Nothing } else { Fallback::Segment };
+        let Some(copy) = self.copy_pages(offset, pages, fallback) else {
             return Ok(None);
         };
         file.with(|state| {
@@ -160,6 +184,7 @@ impl Files {
         self: &Arc<Self>,
         file: &'a Arc<OpenFile>,
         range: FileRange,
+        pages: &[u8],
     ) -> Result<LeasedPages<'a>, FsError> {
         let is_cut_off = || self.waits_for_shard(file) && !self.metadata.is_confirmed(file.inode);
         loop {
@@ -177,12 +202,12 @@ impl Files {
                 continue;
             }
             if !file.query(FileState::may_have_stale_pages) {
-                return Ok(LeasedPages { _merging: merging, current: None });
+                return Ok(LeasedPages { _merging: merging, merge: None });
             }
-            match Box::pin(self.read_padded(file, range)).await {
+            match Box::pin(self.merge(file, range, pages)).await {
                 Err(error) if is_outage(&error) && is_cut_off() => self.pause_for_shard().await?,
                 Ok(_) if file.query(|state| self.lacks_lease(state, range)) => {}
-                current => return Ok(LeasedPages { _merging: merging, current: Some(current?) }),
+                merge => return Ok(LeasedPages { _merging: merging, merge: Some(merge?) }),
             }
         }
     }
@@ -207,9 +232,10 @@ impl Files {
         self: &Arc<Self>,
         file: &Arc<OpenFile>,
         range: FileRange,
-        mut merged: Vec<u8>,
         pages: &[u8],
-    ) -> Result<Vec<u8>, FsError> {
+    ) -> Result<PageMerge, FsError> {
+        let current = self.read_padded(file, range).await?;
+        let mut merged = current.clone();
         let bases = file.query(|state| state.page_bases(range));
         let within = |part: FileRange| (part.offset - range.offset) as usize..(part.end() - range.offset) as usize;
         let mut at = range.offset;
@@ -237,7 +263,7 @@ impl Files {
             }
             at = part.end();
         }
-        Ok(merged)
+        Ok(PageMerge { current, merged })
     }
 
     /// See [`crate::Client::has_mapped_pages`].
