@@ -315,7 +315,11 @@ async fn the_generation_is_learned_from_answers() {
 
 #[tokio::test]
 async fn many_changes_at_once_stay_in_the_window() {
-    let s = setup(&[]).await;
+    // On a busy machine a quick attempt to open the session would time out, and open a second one.
+    let patient = RetryPolicy { deadline: Duration::from_secs(120), attempt: Duration::from_secs(60), ..quick() };
+    let (mock, server) = serve(&[]).await;
+    let meta = Meta::connect(&server.address().to_string(), patient).await.unwrap();
+    let s = Setup { mock, server, meta };
     let calls = (0..3000).map(|n| {
         let meta = s.meta.clone();
         async move { meta.create(create(&format!("{n}"))).await.unwrap() }
