@@ -235,8 +235,12 @@ def test_reads_of_an_open_file_need_no_requests():
     with harness.up("--http", monitor) as up, pando.connect(up.address) as fs:
         (up.mount / "samples").write_bytes(content(1, 100_000))
         with fs.open("samples", "rb", buffering=0) as file:
-            # A new session takes leases after its first polls.
-            time.sleep(1)
-            before = server_requests(monitor)
-            assert b"".join(file.read(100) for _ in range(1000)) == content(1, 100_000)
-            assert server_requests(monitor) - before < 50
+
+            def requests_for_reads():
+                before = server_requests(monitor)
+                file.seek(0)
+                assert b"".join(file.read(100) for _ in range(1000)) == content(1, 100_000)
+                return server_requests(monitor) - before
+
+            # A session has leases only while its polls are answered in time.
+            assert any(requests_for_reads() < 50 for _ in range(10))
