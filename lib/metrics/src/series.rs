@@ -2,7 +2,7 @@
 //!
 //! Invariant: a released name keeps its meaning and its unit.
 
-use pando_types::request::{Query, Request};
+use pando_types::request::{FileRequest, Query, Request};
 use std::sync::LazyLock;
 
 use prometheus_client::metrics::counter::Counter;
@@ -121,7 +121,11 @@ impl GatewaySeries {
 
 /// The label of a request about files. Other requests are not timed: many wait by design.
 pub fn request_kind(request: &Request) -> Option<&'static str> {
-    let Request::Read(read) = request else { return request.envelope().map(|_| "change") };
+    let read = match request {
+        Request::Read(read) => read,
+        Request::File(FileRequest::ShareFile(_) | FileRequest::PinSegments(_)) => return Some("read"),
+        _ => return request.envelope().map(|_| "change"),
+    };
     Some(match read.query {
         Query::Lookup(_) | Query::GetAttr(_) | Query::ReadParent(_) | Query::ReadProjectId(_) => "lookup",
         Query::ReadDir(_) => "readdir",

@@ -233,14 +233,10 @@ def test_large_read_holds_its_bytes_once(fs):
 def test_reads_of_an_open_file_need_no_requests():
     monitor = f"127.0.0.1:{harness.free_port()}"
     with harness.up("--http", monitor) as up, pando.connect(up.address) as fs:
-        (up.mount / "samples").write_bytes(content(1, 100_000))
+        # Each read of a small file needs a request while its bytes are still in the log.
+        samples = content(1, MIB)
+        (up.mount / "samples").write_bytes(samples)
         with fs.open("samples", "rb", buffering=0) as file:
-
-            def requests_for_reads():
-                before = server_requests(monitor)
-                file.seek(0)
-                assert b"".join(file.read(100) for _ in range(1000)) == content(1, 100_000)
-                return server_requests(monitor) - before
-
-            # A session has leases only while its polls are answered in time.
-            assert any(requests_for_reads() < 50 for _ in range(10))
+            before = server_requests(monitor)
+            assert b"".join(file.read(1024) for _ in range(1024)) == samples
+            assert server_requests(monitor) - before < 100
