@@ -37,6 +37,7 @@ mod open_handle;
 mod open_table;
 mod orphan_queue;
 mod orphans;
+mod pinned;
 mod projects;
 mod read;
 pub(crate) mod receipt;
@@ -48,7 +49,7 @@ pub(crate) mod take_over;
 pub(crate) mod unstored;
 mod write;
 
-pub use mapped::MergedPages;
+pub use mapped::UnwantedPages;
 pub(crate) use metadata::{Committed, Metadata, OutgoingCommit};
 pub(crate) use open_files::Files;
 pub use open_files::{BUFFER_BYTES_MIN, Usage};

@@ -38,7 +38,7 @@ pub use cache::local::{LocalCache, LocalCopy};
 pub use client::{CacheNeed, Client, ClientConfig, DirectorySpace, Space, Usage};
 pub use file::BUFFER_BYTES_MIN;
 #[doc(hidden)]
-pub use file::MergedPages;
+pub use file::UnwantedPages;
 pub use file::handle::{HandleId, OpenMode, Opened, SeekTo};
 #[doc(hidden)]
 pub use file::take_over::{InheritedHandle, StoredFiles};

@@ -39,6 +39,7 @@ pub(crate) mod leases;
 mod load;
 mod lock_queue;
 mod open_files;
+mod pins;
 mod read;
 mod recall_queue;
 mod recalls;
@@ -65,6 +66,7 @@ pub(crate) struct Leader {
     pub has_detached: AtomicBool,
     pub stalled: StalledWork,
     pub held: held_segments::HeldSegments,
+    pins: parking_lot::Mutex<pins::PinTable>,
     pub backup: parking_lot::Mutex<Option<ShardUpload>>,
     pub unconfirmed: copies::UnconfirmedReads,
     leases: Leases,
@@ -86,6 +88,7 @@ impl Leader {
             has_detached: AtomicBool::new(true),
             stalled: StalledWork::default(),
             held: held_segments::HeldSegments::default(),
+            pins: parking_lot::Mutex::default(),
             backup: parking_lot::Mutex::default(),
             unconfirmed: copies::UnconfirmedReads::default(),
             leases: Leases::default(),

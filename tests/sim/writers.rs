@@ -12,6 +12,7 @@ mod logs;
 mod machine;
 mod members;
 mod ordered_calls;
+mod page_bases;
 mod private_files;
 mod publishing;
 mod publishing_races;
@@ -43,7 +44,7 @@ fn scenario(name: &str) -> Scenario {
     let all = Scenario { faults: [Fault::OUTAGES, Fault::LOSSES].concat(), rounds: 8, may_lose: true, ..outages };
     match name {
         "outages" | "races" | "publishing_races" | "ordered" | "ranks" | "rendezvous" => outages,
-        "row_requests" | "mapped_rows" | "silent_rank" => outages,
+        "row_requests" | "mapped_rows" | "silent_rank" | "own_bases" | "pinned_bases" => outages,
         "rows" => Scenario { faults: Fault::METADATA_OUTAGES.to_vec(), ..outages },
         "hours" => Scenario { faults: vec![Fault::HoursOfSilence], rounds: 1, ..all },
         "level_3" => Scenario { level: Some(FeatureLevel(3)), ..all },
@@ -84,6 +85,8 @@ pub async fn run_scenario(name: &str, world: Arc<World>) {
         }
         "row_requests" => return rows::count_requests(&job).await,
         "mapped_rows" => return rows::sync_mappings_in_outages(&job).await,
+        "own_bases" => return page_bases::after_own_commits(&job).await,
+        "pinned_bases" => return page_bases::beyond_the_copies(&job).await,
         "silent_rank" => return rows::write_beside_a_silent_rank(&job).await,
         "ranks" => return ranks::write_own_ranges(&job).await,
         "rendezvous" => return ranks::meet_through_a_file(&job).await,
@@ -219,6 +222,16 @@ fn ranks_keep_their_alternating_rows_through_outages() {
 #[test]
 fn ranks_keep_their_mapped_rows_through_outages() {
     run_seeds("writers/mapped_rows", 2);
+}
+
+#[test]
+fn page_that_its_own_machine_has_written_overwrites_no_other_machine() {
+    run_seeds("writers/own_bases", 2);
+}
+
+#[test]
+fn large_mapping_outlasts_the_segments_of_its_pages() {
+    run_seeds("writers/pinned_bases", 2);
 }
 
 #[test]

@@ -10,7 +10,7 @@ use pando_types::{Attr, FileRange, FsError, InodeId};
 
 use crate::client::Client;
 use crate::file::handle::HandleId;
-use crate::file::{MergedPages, Metadata};
+use crate::file::{Metadata, UnwantedPages};
 
 #[doc(hidden)]
 impl Client {
@@ -106,8 +106,13 @@ impl Client {
         handle: HandleId,
         offset: u64,
         pages: &[u8],
-    ) -> Result<Option<MergedPages>, FsError> {
+    ) -> Result<Option<UnwantedPages>, FsError> {
         self.shared.files.write_pages(handle, offset, pages).await
+    }
+
+    /// The pages whose bases take too much memory. Ask after each read of pages and each write.
+    pub fn evict_pages(&self) -> Vec<UnwantedPages> {
+        self.shared.files.evict_pages()
     }
 
     /// Whether the kernel may have pages of the file that a program can change.

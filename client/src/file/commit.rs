@@ -393,9 +393,10 @@ impl Files {
     fn apply_outcome(self: &Arc<Self>, file: &OpenFile, outcome: CommitOutcome) -> Result<(), FsError> {
         let error = match outcome {
             CommitOutcome::Applied(AppliedCommit { attr, content, packed }) => {
-                self.chunks.keep_packed(packed);
                 let version = attr.version;
                 file.with(|state| state.apply_commit(attr, &content));
+                // After the step, which may copy the blocks for mapped pages.
+                self.chunks.keep_packed(packed);
                 let inline = match content {
                     CommitContent::Inline(bytes) => Some(bytes),
                     CommitContent::AppendedInline(_) => file.query(|state| state.committed_inline()),

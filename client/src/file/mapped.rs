@@ -4,9 +4,10 @@
 //! Invariant: a page that is written back changes only the bytes that a program has changed in it.
 //! If those are not known, the write fails.
 
+mod pins;
+
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -19,22 +20,27 @@ use crate::file::handle::HandleId;
 use crate::file::metadata::is_outage;
 use crate::file::open_file::OpenFile;
 use crate::file::state::FileState;
-use crate::file::state::page_bases::{PageBase, PageCopy};
-use crate::memory::budget::{MemoryGrant, Purpose};
+use crate::file::state::page_bases::PageBase;
+use crate::file::state::page_copies::PageCopy;
 
-/// The budget divided by this may hold copies of pages. Further pages are compared with the
-/// segments that they came from, which costs a read, and fails if those are deleted.
-const COPY_SHARE: u64 = 8;
 /// How long a closing client waits for the pages that are being written.
 const STOP_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// Pages that differ from the file after their write. The kernel should drop them.
-pub struct MergedPages {
+/// Pages that the kernel should drop: they differ from the file, or their base is evicted.
+pub struct UnwantedPages {
     file: Arc<OpenFile>,
     copy: Arc<PageCopy>,
 }
 
-impl MergedPages {
+impl UnwantedPages {
+    pub fn inode(&self) -> InodeId {
+        self.file.inode
+    }
+
+    pub fn range(&self) -> FileRange {
+        self.copy.range()
+    }
+
     /// Call it when the kernel has dropped the pages.
     pub fn forget(self) {
         self.file.with(|state| state.forget_page_copy(&self.copy));
@@ -54,22 +60,20 @@ struct PageMerge {
     merged: Vec<u8>,
 }
 
-/// What stands in for a copy of some pages.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Fallback {
-    Segment,
-    /// The servers move such a segment within seconds, so these copies get a second share.
-    LoggedSegment,
-    /// The copy is made even without memory for it.
-    Nothing,
-}
-
 fn dropped_pages() -> FsError {
     FsError::unavailable("pages of a mapped file were still waiting for the metadata servers")
 }
 
 fn unknown_base() -> FsError {
     FsError::unavailable("another client has changed a mapped file, and the earlier content of a page is gone")
+}
+
+/// Whether bytes may lie in the inode or in the log, where no pin keeps them.
+fn is_fleeting((range, base): &(FileRange, PageBase)) -> bool {
+    match base {
+        PageBase::Current => range.offset < INLINE_BYTES_MAX as u64,
+        base => base.segment().is_some_and(|segment| segment.is_logged()),
+    }
 }
 
 /// Takes from `page` the bytes that differ from `base`.
@@ -102,40 +106,40 @@ impl Files {
         }
         let range = FileRange { offset, length: length as u64 };
         let sources = |state: &FileState| Ok((state.version(), state.sources_as_bases(range)?));
-        let (version, mut bases) = self.with_map(&file, sources).await?;
+        let (version, bases) = self.with_map(&file, sources).await?;
         let bytes = self.read(id, offset, length).await?;
-        let is_changed = file.query(FileState::version) != version;
+        self.start_pinning(&file);
         let has_data = bases.iter().any(|(_, base)| !matches!(base, PageBase::Zeros));
-        // No segment keeps the earlier content of bytes that lie in the inode.
-        let may_be_inline = offset < INLINE_BYTES_MAX as u64 && matches!(bases[0].1, PageBase::Current);
-        let fallback = if is_changed || may_be_inline {
-            Fallback::Nothing
-        } else if bases.iter().any(|(_, base)| matches!(base, PageBase::Stored(extent) if extent.segment.is_logged())) {
-            Fallback::LoggedSegment
-        } else {
-            Fallback::Segment
-        };
-        if (is_changed || has_data)
-            && let Some(copy) = self.copy_pages(offset, &bytes, fallback)
-        {
-            let end = offset + bytes.len() as u64;
-            bases = vec![
-                (FileRange::between(offset, end), PageBase::Copied(copy)),
-                (FileRange::between(end, range.end()), PageBase::Zeros),
-            ];
+        let copy = if has_data { self.page_copies.try_copy(file.inode, offset, &bytes) } else { None };
+        if copy.is_some() || !self.keep_sources(&file, version, bases).await {
+            let copy = copy.unwrap_or_else(|| self.page_copies.copy(file.inode, offset, &bytes));
+            file.with(|state| {
+                state.begin_mapping(version, &self.page_copies);
+                state.change_page_base(FileRange::between(copy.range().end(), range.end()), PageBase::Zeros);
+                state.change_page_base(copy.range(), PageBase::Copied(copy));
+            });
         }
-        file.with(|state| bases.into_iter().for_each(|(range, base)| state.set_page_base(range, base, version)));
         Ok(bytes)
     }
 
-    fn copy_pages(&self, offset: u64, bytes: &[u8], fallback: Fallback) -> Option<Arc<PageCopy>> {
-        let length = bytes.len() as u64;
-        let shares = if fallback == Fallback::LoggedSegment { 2 } else { 1 };
-        let has_room =
-            self.page_copy_bytes.load(Ordering::Relaxed) + length <= self.budget.limit() / COPY_SHARE * shares;
-        let grant = if has_room { self.budget.try_take(Purpose::Buffer, length) } else { None };
-        let grant = grant.or_else(|| (fallback == Fallback::Nothing).then(|| MemoryGrant::none(&self.budget)))?;
-        Some(PageCopy::new(offset, bytes.to_vec(), self.page_copy_bytes.clone(), grant))
+    /// Records the sources of a read at `version` as its bases. Returns whether they will last.
+    async fn keep_sources(&self, file: &OpenFile, version: u64, bases: Vec<(FileRange, PageBase)>) -> bool {
+        let segments = bases.iter().filter_map(|(_, base)| base.segment()).collect();
+        let are_recorded = file.with(|state| {
+            if state.version() != version || bases.iter().any(is_fleeting) {
+                return false;
+            }
+            state.begin_mapping(version, &self.page_copies);
+            bases.into_iter().for_each(|(range, base)| state.change_page_base(range, base));
+            true
+        });
+        are_recorded && Box::pin(self.pin_for_fault(file, segments)).await
+    }
+
+    /// See [`crate::Client::evict_pages`].
+    pub(crate) fn evict_pages(&self) -> Vec<UnwantedPages> {
+        let evicted = self.page_copies.evict().into_iter();
+        evicted.filter_map(|copy| Some(UnwantedPages { file: self.table.find(copy.inode)?, copy })).collect()
     }
 
     /// See [`crate::Client::write_pages`].
@@ -144,9 +148,10 @@ impl Files {
         id: HandleId,
         offset: u64,
         pages: &[u8],
-    ) -> Result<Option<MergedPages>, FsError> {
+    ) -> Result<Option<UnwantedPages>, FsError> {
         let file = self.handle(id)?.file.clone();
         let range = FileRange { offset, length: pages.len() as u64 };
+        self.start_pinning(&file);
         let mut is_stopping = self.is_stopping.subscribe();
         let prepared = tokio::select! {
             biased;
@@ -157,26 +162,33 @@ impl Files {
             self.record_unwritten(file.inode, offset..range.end(), None);
             return Err(dropped_pages());
         };
-        let merged = if let Some(PageMerge { current, merged }) = merge {
-            // The rest of the pages may be another client's, if this one has lost its lease.
-            let changed = changed_span(&current, &merged);
-            self.write_leased(id, offset + changed.start as u64, &merged[changed]).await?;
-            Some(merged).filter(|merged| merged != pages)
-        } else {
+        let Some(PageMerge { current, merged }) = merge else {
             self.write_leased(id, offset, pages).await?;
-            None
-        };
-        let may_be_inline = file.query(FileState::size) <= INLINE_BYTES_MAX as u64;
-        let fallback = if merged.is_some() || may_be_inline { Fallback::Nothing } else { Fallback::Segment };
-        let Some(copy) = self.copy_pages(offset, pages, fallback) else {
+            self.copy_if_shared(&file, offset, pages);
             return Ok(None);
         };
+        // The rest of the pages may be another client's, if this one has lost its lease.
+        let changed = changed_span(&current, &merged);
+        self.write_leased(id, offset + changed.start as u64, &merged[changed]).await?;
+        if merged == pages {
+            self.copy_if_shared(&file, offset, pages);
+            return Ok(None);
+        }
+        let copy = self.page_copies.copy(file.inode, offset, pages);
         file.with(|state| {
-            if state.has_mapped_pages() || merged.is_some() {
-                state.set_page_base(range, PageBase::Copied(copy.clone()), 0);
-            }
+            state.begin_mapping(0, &self.page_copies);
+            state.change_page_base(range, PageBase::Copied(copy.clone()));
         });
-        Ok(merged.map(|_| MergedPages { file: file.clone(), copy }))
+        Ok(Some(UnwantedPages { file: file.clone(), copy }))
+    }
+
+    /// Saves the next merge of these pages a read.
+    fn copy_if_shared(&self, file: &OpenFile, offset: u64, pages: &[u8]) {
+        if file.query(FileState::is_shared)
+            && let Some(copy) = self.page_copies.try_copy(file.inode, offset, pages)
+        {
+            file.with(|state| state.change_page_base(copy.range(), PageBase::Copied(copy)));
+        }
     }
 
     /// The kernel drops a page whose write fails, so this waits through an outage of the shard.

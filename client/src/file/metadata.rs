@@ -9,7 +9,7 @@ use pando_metaclient::Moment;
 use pando_metaclient::meta::SharedAnswer;
 use pando_metaclient::sent_commit::{CommitId, SentCommit};
 use pando_types::command::{Commit, DamageChange, LoggedObject, WriteGuard};
-use pando_types::request::{BandwidthGrant, Content, LoggedBytes, ReturnWrites, ShareFile, TakeBandwidth};
+use pando_types::request::{BandwidthGrant, Content, LoggedBytes, PinSegments, ReturnWrites, ShareFile, TakeBandwidth};
 use pando_types::{Attr, Errno, ErrorKind, Extent, FsError, InodeId, ProjectId, SegmentId, SessionId, ShardId};
 
 use crate::file::receipt::{CommitReceipt, CommitSenders, FileFate};
@@ -51,6 +51,9 @@ pub(crate) trait Metadata: SegmentMetadata {
         false
     }
     fn share(&self, _request: ShareFile) -> BoxFuture<'_, Result<SharedAnswer, FsError>> {
+        unreachable!("there are no write leases")
+    }
+    fn pin(&self, _request: PinSegments) -> BoxFuture<'_, Result<Vec<SegmentId>, FsError>> {
         unreachable!("there are no write leases")
     }
     fn return_writes(&self, _answer: ReturnWrites) -> BoxFuture<'_, Result<(), FsError>> {

@@ -2,8 +2,8 @@
 //!
 //! Invariants: the state is never locked across an await, and at most one commit is in progress.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use pando_metaclient::Moment;
 use pando_metaclient::mount_state::{MountState, Saved, StateKind, StateRecord};
@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::cache::admission::Admission;
 use crate::cache::local::{ContentId, LocalCopy, PartialCopy};
 use crate::file::losses::Losses;
+use crate::file::pinned::PinnedSegments;
 use crate::file::read::prefetch::ReadStreams;
 use crate::file::state::FileState;
 use crate::file::state::phase::Fencing;
@@ -33,6 +34,10 @@ pub(crate) struct OpenFile {
     pub(crate) acquiring: tokio::sync::Mutex<Strides>,
     /// The requests for a write lease that have no answer yet.
     pub(crate) lease_requests: AtomicUsize,
+    /// Set with the first mapped page, and held while the pins change.
+    pub(crate) pinned: OnceLock<Arc<tokio::sync::Mutex<PinnedSegments>>>,
+    /// The leader may not know those pins.
+    pub(crate) has_lost_pins: AtomicBool,
     /// The file has had all writes of other clients at some time after this moment.
     refreshed: Mutex<Moment>,
     pub(crate) streams: Mutex<ReadStreams>,
@@ -113,6 +118,8 @@ impl OpenFile {
             merging: tokio::sync::RwLock::default(),
             acquiring: tokio::sync::Mutex::default(),
             lease_requests: AtomicUsize::new(0),
+            pinned: OnceLock::new(),
+            has_lost_pins: AtomicBool::new(false),
             refreshed: Mutex::default(),
             streams: Mutex::default(),
             local: Mutex::default(),

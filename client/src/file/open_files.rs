@@ -33,6 +33,7 @@ use crate::file::projects::accounts::ProjectAccounts;
 use crate::file::read::chunks::ChunkCache;
 use crate::file::read::neighbours::Neighbours;
 use crate::file::state::FileState;
+use crate::file::state::page_copies::PageCopies;
 use crate::memory::budget::Budget;
 use crate::memory::pressure::{Level, MemorySignals};
 use crate::segments::Segments;
@@ -109,8 +110,7 @@ pub(crate) struct Files {
     pub(crate) waits_for_leases: AtomicBool,
     /// True once the client closes. Each write of mapped pages has a receiver.
     pub(super) is_stopping: watch::Sender<bool>,
-    /// The bytes of all copies of mapped pages.
-    pub(super) page_copy_bytes: Arc<AtomicU64>,
+    pub(super) page_copies: Arc<PageCopies>,
 }
 
 impl Files {

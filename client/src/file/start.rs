@@ -21,6 +21,7 @@ use crate::file::open_files::{Files, READ_RESERVE, chunk_share};
 use crate::file::orphan_queue::ClosedOrphans;
 use crate::file::projects::accounts::ProjectAccounts;
 use crate::file::read::chunks::ChunkCache;
+use crate::file::state::page_copies::PageCopies;
 use crate::file::{damage, garbage, orphans, projects, reclaim};
 use crate::memory::budget::Budget;
 use crate::memory::host::SampleLog;
@@ -83,6 +84,7 @@ impl Files {
             packer,
             metadata,
             segments,
+            page_copies: PageCopies::new(budget.clone()),
             budget,
             local: buffers.local.clone(),
             pressure: watch::Sender::new(Level::Free),
@@ -111,7 +113,6 @@ impl Files {
             running_claims: watch::Sender::new(()),
             waits_for_leases: Default::default(),
             is_stopping: watch::Sender::new(false),
-            page_copy_bytes: Arc::default(),
         });
         files.start_workers(buffers);
         files

@@ -23,6 +23,7 @@ mod lease;
 mod lost;
 mod mapped;
 pub(super) mod page_bases;
+pub(super) mod page_copies;
 pub(super) mod pending;
 pub(super) mod phase;
 pub(super) mod quota;

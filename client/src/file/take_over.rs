@@ -195,7 +195,7 @@ impl Files {
             file.with(|state| state.inherit_fencing(fencing));
         }
         if let Some(version) = inherited.version_of_pages {
-            file.with(|state| state.inherit_pages(version));
+            file.with(|state| state.begin_mapping(version, &self.page_copies));
         }
         for handle in &inherited.handles {
             if inherited.can_continue(handle) {

@@ -8,7 +8,7 @@ use pando_metaclient::meta::SharedAnswer;
 use pando_metaclient::sent_commit::{CommitId, SentCommit};
 use pando_tasks::Supervisor;
 use pando_types::command::DamageChange;
-use pando_types::request::{BandwidthGrant, Content, LoggedBytes, ReturnWrites, ShareFile, TakeBandwidth};
+use pando_types::request::{BandwidthGrant, Content, LoggedBytes, PinSegments, ReturnWrites, ShareFile, TakeBandwidth};
 use pando_types::{Attr, Errno, Extent, FeatureLevel, FsError, InodeId, ProjectId, SegmentId, SessionId, ShardId};
 
 use super::Namespace;
@@ -85,6 +85,10 @@ impl Metadata for Namespace {
             answer.access.content.iter().for_each(|content| self.keep_content(content, start));
             Ok(answer)
         })
+    }
+
+    fn pin(&self, request: PinSegments) -> BoxFuture<'_, Result<Vec<SegmentId>, FsError>> {
+        Box::pin(self.meta.pin_segments(request))
     }
 
     fn return_writes(&self, answer: ReturnWrites) -> BoxFuture<'_, Result<(), FsError>> {

@@ -1,7 +1,7 @@
 //! Deletes the dead segments, which have lost their last reference, from the store.
 //!
 //! Invariants: a dead segment's record is removed only after its object; no segment is deleted that
-//! a restore point needs.
+//! a restore point or a mapping needs.
 
 use pando_engine::keys::segment::DeadSegment;
 use pando_engine::read;
@@ -50,7 +50,8 @@ impl Collector {
     /// Deletes the segments that have just died, unless they are held.
     pub(super) async fn collect_just_dead(&self, ids: &[SegmentId]) -> Result<(), FsError> {
         let dead = self.leader.replica.read(|view| read::dead_records_of(view, ids)).await?;
-        let free = unheld(&dead, self.released(), &mut self.leader.held.count.lock());
+        let mut free = unheld(&dead, self.released(), &mut self.leader.held.count.lock());
+        self.leader.retain_unpinned(&mut free).await?;
         let deleted = delete_dead(&self.leader.replica, &self.store, free, Pace::Background).await?;
         // A scan retries them until they are gone.
         if deleted.failure.is_some() {
@@ -74,8 +75,9 @@ impl Collector {
                 replica.read(|view| read::dead_records(view, replica.shard, last, SEGMENTS_PER_REQUEST_MAX)).await?;
             let Some((end, _)) = dead.last() else { break };
             last = Some(*end);
-            let free = unheld(&dead, self.released(), &mut count);
+            let mut free = unheld(&dead, self.released(), &mut count);
             pace.pause(begun).await;
+            self.leader.retain_unpinned(&mut free).await?;
             if failure.is_none() {
                 let done = delete_dead(replica, &self.store, free, pace).await?;
                 failure = done.failure;

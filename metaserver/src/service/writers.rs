@@ -4,10 +4,10 @@
 
 use pando_types::caller::Caller;
 use pando_types::request::{
-    Answer, Content, CopyBody, FileAccess, GetAttr, InodeRead, InodeRef, Located, NameRead, Partial, Query,
-    ReadContent, Response, ReturnWrites, ShareFile, SharedFile,
+    Answer, Content, CopyBody, FileAccess, GetAttr, InodeRead, InodeRef, Located, NameRead, Partial, PinSegments,
+    Query, ReadContent, Response, ReturnWrites, ShareFile, SharedFile,
 };
-use pando_types::{Attr, Errno, FeatureLevel, FileKind, FsError, InodeId, MapEpoch, Reply, SessionId};
+use pando_types::{Attr, Errno, FeatureLevel, FileKind, FsError, InodeId, MapEpoch, Reply, SegmentId, SessionId};
 
 use super::file::read_inode;
 use crate::leader::writers::{Granted, Sharing};
@@ -60,6 +60,15 @@ pub(super) async fn take_return(
 ) -> Result<(), FsError> {
     node.route(epoch, request.recall.inode)?.return_writes(caller.session, &request);
     Ok(())
+}
+
+pub(super) async fn pin(
+    node: &LocalNode,
+    caller: &Caller,
+    epoch: MapEpoch,
+    request: PinSegments,
+) -> Result<Vec<SegmentId>, FsError> {
+    node.route(epoch, request.inode)?.pin_segments(caller.session, request).await
 }
 
 /// The live files in an answer whose attributes other clients may be changing.

@@ -91,22 +91,16 @@ def test_ranks_write_the_columns_of_a_table_again_and_again(nodes):
 
 
 def test_mapping_beyond_its_page_copies_survives_an_overwrite_of_its_segments(cluster, nodes):
-    # Segments are held from a cluster's second restore point on, once two mounts have written.
-    for node in nodes[:2]:
-        (node / "array").touch()
-        cluster.program.run("backup", "create", cluster.address)
     size = 24 << 20
     small = cluster.mount_at(cluster.folder / "small", "--memory-max", "64M")
     with (nodes[0] / "array").open("w+b", buffering=0) as other:
         other.write(b"." * size)
         path = small.point / nodes[0].name / "array"
         with path.open("r+b") as file, mmap.mmap(file.fileno(), 0) as array:
-            os.pwrite(file.fileno(), b".", 0)
             assert array.find(b"B") == -1
             os.pwrite(other.fileno(), b"B" * size, 0)
             os.fsync(other.fileno())
-            # The servers delete a segment that nothing holds within this time.
-            time.sleep(1)
+            cluster.program.run("gc", cluster.address)
             array[::4096] = b"A" * (size // 4096)
             array.flush()
     small.kill()

@@ -29,6 +29,9 @@ impl Files {
             let files = self.clone();
             self.workers.spawn("write-recall", async move {
                 let answer = files.act_on_recall(recall).await;
+                if let Some(file) = files.table.find(recall.inode) {
+                    files.update_pins(&file).await;
+                }
                 if let Err(error) = files.metadata.return_writes(answer).await {
                     tracing::debug!(inode = %recall.inode, %error, "cannot answer a recall; the leader repeats it");
                 }
@@ -90,6 +93,9 @@ impl Files {
     pub(crate) fn lose_leases(self: &Arc<Self>, is_lost: &dyn Fn(InodeId) -> bool) {
         self.grants.void_all();
         self.end_leases(|inode, _| is_lost(inode));
+        let mut files = self.table.all();
+        files.sort_unstable_by_key(|file| file.inode);
+        files.into_iter().filter(|file| is_lost(file.inode)).for_each(|file| self.restore_pins(file));
     }
 
     /// The same for the files that others can now reach without recalling a delegation.
@@ -159,9 +165,10 @@ impl Files {
         });
     }
 
-    /// The files for whose claims a new leader must wait.
+    /// The files for whose claims or pins a new leader must wait.
     pub(crate) fn written_inodes(&self) -> Vec<InodeId> {
-        let is_written = |state: &FileState| state.lease_origin().is_some() || state.claim().is_some();
+        let is_written =
+            |state: &FileState| state.lease_origin().is_some() || state.claim().is_some() || state.has_mapped_pages();
         self.table.all().iter().filter(|file| file.query(is_written)).map(|file| file.inode).collect()
     }
 

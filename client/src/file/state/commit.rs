@@ -295,12 +295,11 @@ impl FileState {
         } else if !seen_already {
             self.content.forget(attr.version);
         }
-        let version = attr.version;
         self.finish(&active, attr);
-        self.commit_page_bases(version, content);
     }
 
     fn finish(&mut self, active: &ActiveCommit, attr: Attr) {
+        self.commit_page_bases(attr.version, active);
         self.sealed.remove_blocks(active.sequence);
         self.advance_base_by_commit(attr.version);
         self.set_committed(&active.pending, attr);

@@ -1,11 +1,14 @@
 //! Keeps the bases of a file's mapped pages in step with its reads, writes and commits.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use pando_types::FileRange;
-use pando_types::command::CommitContent;
+use pando_types::{FileRange, SegmentId};
 
-use crate::file::state::page_bases::{MappedPages, PageBase, PageCopy};
+use crate::file::state::page_bases::{MappedPages, PageBase};
+use crate::file::state::page_copies::{PageCopies, PageCopy};
+use crate::file::state::phase::ActiveCommit;
+use crate::file::state::sealed::BlockPiece;
 use crate::file::state::{ByteSource, FileState, MissingPage};
 
 impl FileState {
@@ -28,13 +31,13 @@ impl FileState {
         Ok(bases)
     }
 
-    /// Records the base of pages that the kernel gets, from the file at `version`.
-    pub(crate) fn set_page_base(&mut self, range: FileRange, base: PageBase, version: u64) {
-        self.mapped.get_or_insert_with(|| Box::new(MappedPages::new(version))).set(range, base);
+    /// Records that the kernel has pages of the file at `version`, unless it had some before.
+    pub(crate) fn begin_mapping(&mut self, version: u64, copies: &Arc<PageCopies>) {
+        self.mapped.get_or_insert_with(|| Box::new(MappedPages::new(version, copies.clone())));
     }
 
-    /// Records an own change, which the kernel's pages have or will get.
-    pub(super) fn change_page_base(&mut self, range: FileRange, base: PageBase) {
+    /// Records what the kernel's pages of a mapped file have or will get.
+    pub(crate) fn change_page_base(&mut self, range: FileRange, base: PageBase) {
         if let Some(mapped) = &mut self.mapped {
             mapped.set(range, base);
         }
@@ -48,7 +51,7 @@ impl FileState {
     /// Frees a copy whose pages the kernel has dropped, except where it has read them again.
     pub(crate) fn forget_page_copy(&mut self, copy: &Arc<PageCopy>) {
         let Some(mapped) = &mut self.mapped else { return };
-        for (range, base) in mapped.within(FileRange { offset: copy.offset, length: copy.bytes.len() as u64 }) {
+        for (range, base) in mapped.within(copy.range()) {
             if matches!(&base, PageBase::Copied(other) if Arc::ptr_eq(other, copy)) {
                 mapped.remove(range);
             }
@@ -69,9 +72,8 @@ impl FileState {
         self.mapped.as_ref().map(|mapped| mapped.shown_version)
     }
 
-    /// Records that a predecessor has served pages, whose bases are unknown.
-    pub(crate) fn inherit_pages(&mut self, version: u64) {
-        self.mapped = Some(Box::new(MappedPages::new(version)));
+    pub(crate) fn base_segments(&self) -> BTreeSet<SegmentId> {
+        self.mapped.as_ref().map(|mapped| mapped.segments()).unwrap_or_default()
     }
 
     pub(crate) fn has_mapped_pages(&self) -> bool {
@@ -84,22 +86,45 @@ impl FileState {
         self.mapped.as_mut().is_some_and(|mapped| std::mem::replace(&mut mapped.shown_version, version) != version)
     }
 
-    /// After an own commit: others may overwrite its bytes now, so their bases move to its extents.
-    pub(super) fn commit_page_bases(&mut self, version: u64, content: &CommitContent) {
+    /// Before a commit's blocks are removed: others may overwrite their bytes from now on.
+    pub(super) fn commit_page_bases(&mut self, version: u64, commit: &ActiveCommit) {
         let Some(mut mapped) = self.mapped.take() else { return };
+        let mut pieces = self.sealed.iter().filter(|piece| piece.block.sequence <= commit.sequence).peekable();
+        let has_grown_alone = commit.pending.grown > self.attr.size && !self.is_shared();
+        // Otherwise the next version may be another client's.
+        let has_raised_version = pieces.peek().is_some() || commit.pending.rewrites() || has_grown_alone;
         for known in [&mut mapped.own_version, &mut mapped.shown_version] {
-            if *known + 1 == version {
+            if *known + 1 == version && has_raised_version {
                 *known = version;
             }
         }
-        let rewritten = self.written_ranges();
-        for extent in if content.appends() { &[] } else { content.extents() } {
-            for (range, base) in mapped.within(extent.range()) {
-                if matches!(base, PageBase::Current) && !rewritten.overlaps(range.offset, range.end()) {
-                    mapped.set(range, PageBase::Stored(*extent));
+        for piece in pieces {
+            for (range, base) in mapped.within(FileRange { offset: piece.offset, length: piece.length }) {
+                if matches!(base, PageBase::Current) {
+                    self.settle_base(&mut mapped, range);
                 }
             }
         }
         self.mapped = Some(mapped);
+    }
+
+    /// Leaves out what has been written again since the range was sealed.
+    fn settle_base(&self, mapped: &mut MappedPages, range: FileRange) {
+        let mut at = range.offset;
+        while at < range.end() {
+            let Ok((source, to)) = self.source(at, range.end()) else { unreachable!("the range is sealed") };
+            if let ByteSource::Sealed(piece) = source {
+                mapped.set(FileRange::between(at, to), self.base_of(&piece, &mapped.copies));
+            }
+            at = to;
+        }
+    }
+
+    /// A block in memory may have gone into the inode or the log, where nothing keeps it.
+    fn base_of(&self, piece: &BlockPiece, copies: &Arc<PageCopies>) -> PageBase {
+        match piece.block.bytes(piece.at, piece.length) {
+            Some(parts) => PageBase::Copied(copies.copy(self.inode, piece.offset, &parts.concat())),
+            None => PageBase::Stored(piece.extent(piece.block.location().expect("a block is in memory or stored"))),
+        }
     }
 }

@@ -4,13 +4,12 @@
 //! by the program; the others may have been changed by other clients since.
 //! Not here: following the file (`mapped.rs`), reading and merging pages (`file/mapped.rs`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
-use pando_types::{Extent, FileRange};
+use pando_types::{Extent, FileRange, SegmentId};
 
-use crate::memory::budget::MemoryGrant;
+use crate::file::state::page_copies::{PageCopies, PageCopy};
 
 /// The most ranges with a base, at about 100 bytes each. They cover 32 GiB of random page faults.
 const BASES_MAX: usize = 256 << 10;
@@ -20,37 +19,18 @@ const BASES_MAX: usize = 256 << 10;
 pub(crate) enum PageBase {
     Zeros,
     Copied(Arc<PageCopy>),
-    /// The extent may be larger than the range.
+    /// In a pinned segment. The extent may be larger than the range.
     Stored(Extent),
     /// In this client's uncommitted changes, so the file still has it.
     Current,
 }
 
-/// The bytes of some pages, from `offset` on.
-pub(crate) struct PageCopy {
-    pub(crate) offset: u64,
-    pub(crate) bytes: Vec<u8>,
-    /// The bytes of all copies of the client.
-    total: Arc<AtomicU64>,
-    _grant: MemoryGrant,
-}
-
-impl PageCopy {
-    pub(crate) fn new(offset: u64, bytes: Vec<u8>, total: Arc<AtomicU64>, grant: MemoryGrant) -> Arc<PageCopy> {
-        total.fetch_add(bytes.len() as u64, Ordering::Relaxed);
-        Arc::new(PageCopy { offset, bytes, total, _grant: grant })
-    }
-}
-
-impl Drop for PageCopy {
-    fn drop(&mut self) {
-        self.total.fetch_sub(self.bytes.len() as u64, Ordering::Relaxed);
-    }
-}
-
 pub(super) struct MappedPages {
     /// The end and the base of each range, by its start.
     bases: BTreeMap<u64, (u64, PageBase)>,
+    /// How many of these ranges lie in each segment.
+    segments: BTreeMap<SegmentId, usize>,
+    pub(super) copies: Arc<PageCopies>,
     /// While the file has this version, only this client has changed it since the first page.
     pub(super) own_version: u64,
     /// The same, since the kernel has last dropped all pages.
@@ -58,6 +38,10 @@ pub(super) struct MappedPages {
 }
 
 impl PageBase {
+    pub(crate) fn segment(&self) -> Option<SegmentId> {
+        if let PageBase::Stored(extent) = self { Some(extent.segment) } else { None }
+    }
+
     fn continues(&self, next: &PageBase) -> bool {
         match (self, next) {
             (PageBase::Zeros, PageBase::Zeros) | (PageBase::Current, PageBase::Current) => true,
@@ -71,8 +55,37 @@ impl PageBase {
 }
 
 impl MappedPages {
-    pub(super) fn new(version: u64) -> MappedPages {
-        MappedPages { bases: BTreeMap::new(), own_version: version, shown_version: version }
+    pub(super) fn new(version: u64, copies: Arc<PageCopies>) -> MappedPages {
+        MappedPages {
+            bases: BTreeMap::new(),
+            segments: BTreeMap::new(),
+            copies,
+            own_version: version,
+            shown_version: version,
+        }
+    }
+
+    pub(super) fn segments(&self) -> BTreeSet<SegmentId> {
+        self.segments.keys().copied().collect()
+    }
+
+    fn insert(&mut self, start: u64, end: u64, base: PageBase) {
+        if let Some(segment) = base.segment() {
+            *self.segments.entry(segment).or_default() += 1;
+        }
+        self.bases.insert(start, (end, base));
+    }
+
+    fn take(&mut self, start: u64) -> (u64, PageBase) {
+        let (end, base) = self.bases.remove(&start).expect("the range was just found");
+        if let Some(segment) = base.segment() {
+            let count = self.segments.get_mut(&segment).expect("each stored range is counted");
+            *count -= 1;
+            if *count == 0 {
+                self.segments.remove(&segment);
+            }
+        }
+        (end, base)
     }
 
     pub(super) fn within(&self, range: FileRange) -> Vec<(FileRange, PageBase)> {
@@ -87,12 +100,12 @@ impl MappedPages {
         while let Some((&start, (end, _))) = self.bases.range(..range.end()).next_back()
             && *end > range.offset
         {
-            let (end, base) = self.bases.remove(&start).expect("the range was just found");
+            let (end, base) = self.take(start);
             if end > range.end() {
-                self.bases.insert(range.end(), (end, base.clone()));
+                self.insert(range.end(), end, base.clone());
             }
             if start < range.offset {
-                self.bases.insert(start, (range.offset, base));
+                self.insert(start, range.offset, base);
             }
         }
     }
@@ -105,7 +118,7 @@ impl MappedPages {
         let has_room = self.bases.len() < BASES_MAX;
         match self.bases.range_mut(..range.offset).next_back() {
             Some((_, (end, last))) if *end == range.offset && last.continues(&base) => *end = range.end(),
-            _ if has_room => drop(self.bases.insert(range.offset, (range.end(), base))),
+            _ if has_room => self.insert(range.offset, range.end(), base),
             _ => {}
         }
     }

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use pando_types::command::{Commit, LoggedObject, WriteGuard};
-use pando_types::request::{ChangeHints, FileAccess, FileIntent, ReturnWrites, ShareFile, SharedFile};
-use pando_types::{Attr, Command, Errno, FsError, InodeId};
+use pando_types::request::{ChangeHints, FileAccess, FileIntent, PinSegments, ReturnWrites, ShareFile, SharedFile};
+use pando_types::{Attr, Command, Errno, FsError, InodeId, SegmentId};
 
 use super::Meta;
 use crate::calls::Calls;
@@ -74,6 +74,10 @@ impl Meta {
 
     pub async fn return_writes(&self, answer: ReturnWrites) -> Result<(), FsError> {
         self.calls.ask(answer.recall.inode.slot(), answer).await
+    }
+
+    pub async fn pin_segments(&self, request: PinSegments) -> Result<Vec<SegmentId>, FsError> {
+        self.calls.ask(request.inode.slot(), request).await
     }
 
     /// Like [`Meta::commit`] or [`Meta::commit_logged`], with one guard for each file.

@@ -10,11 +10,13 @@ use serde::{Deserialize, Serialize};
 use super::read::Content;
 use crate::attr::Attr;
 use crate::extent::FileRange;
-use crate::ids::InodeId;
+use crate::ids::{InodeId, SegmentId};
 
 /// A client may open a file under a lease that it has asked for this long ago. After that the
 /// leader drops the lease, unless the client's polls show the file as open.
 pub const UNOPENED_LEASE_TIME: Duration = Duration::from_secs(1);
+/// How long a pin lasts unless it is renewed or released.
+pub const PIN_TIME: Duration = Duration::from_secs(3600);
 /// The most ranges of one lease.
 pub const LEASED_RANGES_MAX: usize = 1024;
 /// The most ranges of one claim. A client commits a file before it has so many changed ranges.
@@ -135,4 +137,15 @@ pub struct ReturnWrites {
     pub released: FileRange,
     /// The holder could not commit its changes in that range.
     pub has_failed: bool,
+}
+
+/// Keeps segments in the store that a file's mapped pages came from, also if the file drops them.
+/// The answer has those that were still alive.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PinSegments {
+    pub inode: InodeId,
+    /// Tells the opens of one session apart, so that each releases only its own pins.
+    pub holder: u64,
+    pub segments: Vec<SegmentId>,
+    pub is_release: bool,
 }

@@ -4,7 +4,7 @@
 
 use std::iter::successors;
 
-use pando_client::{Client, HandleId, OpenMode, Opened, SeekTo};
+use pando_client::{Client, HandleId, OpenMode, Opened, SeekTo, UnwantedPages};
 use pando_types::command::{AttrChange, NewNode};
 use pando_types::{Attr, Errno, FileKind, FileName, FileRange, FsError, InodeId};
 
@@ -191,6 +191,7 @@ impl KernelRequest {
             self.note_extended(args.inode, args.offset + written as u64);
         }
         self.note_changed([args.inode]);
+        self.drop_unwanted(self.client.evict_pages());
         Some(result.map(|n| n as u32))
     }
 
@@ -208,6 +209,7 @@ impl KernelRequest {
             self.write_or_cancel(args, data, cancelled).await
         };
         self.note_unwritten_page(args, data.len(), &result);
+        self.drop_unwanted(self.client.evict_pages());
         result
     }
 
@@ -277,16 +279,23 @@ impl KernelRequest {
             self.client.write_pages(HandleId(args.handle), args.offset, data).await
         };
         self.note_changed([args.inode]);
-        if let Some(merged) = merged? {
-            let kernel_cache = self.fs.kernel_cache.clone();
-            let length = data.len() as u64;
-            // Dropping a page waits for the reply to its write.
-            self.client.workers().spawn("merged-pages", async move {
-                kernel_cache.drop_range(args.inode, args.offset, length).await;
-                merged.forget();
-            });
-        }
+        self.drop_unwanted(Vec::from_iter(merged?));
         Ok(data.len() as u32)
+    }
+
+    /// Works in the background, because dropping a page waits for the reply to its read or write.
+    pub(super) fn drop_unwanted(&self, unwanted: Vec<UnwantedPages>) {
+        if unwanted.is_empty() {
+            return;
+        }
+        let kernel_cache = self.fs.kernel_cache.clone();
+        self.client.workers().spawn("unwanted-pages", async move {
+            for pages in unwanted {
+                // To the kernel, a length of 0 means the rest of the file.
+                kernel_cache.drop_range(pages.inode(), pages.range().offset, pages.range().length.max(1)).await;
+                pages.forget();
+            }
+        });
     }
 
     /// The kernel sets `kill_privileges` for the real caller, which may be a squashed root.

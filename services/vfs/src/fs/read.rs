@@ -51,6 +51,7 @@ impl KernelRequest {
             let since = self.client.moment();
             let growths = self.fs.pages.with(inode, |file| file.begin_read(handle, self.thread));
             let bytes = self.client.read_pages(HandleId(handle), offset, length).await?;
+            self.drop_unwanted(self.client.evict_pages());
             self.check_unchanged_database(inode, HandleId(handle))?;
             if bytes.len() == length {
                 return Ok(bytes);
