@@ -369,7 +369,12 @@ impl Client {
     pub async fn getattr(&self, inode: InodeId) -> Result<Attr, FsError> {
         self.check_no_panic()?;
         let since = self.moment();
-        let attr = self.namespace.getattr(inode).await?;
+        // Many programs call `fstat` after `open`, when a write has voided the kernel's answer.
+        let kept = if self.shared.files.has_writer(inode) { self.namespace.kept_attr(inode) } else { None };
+        let attr = match kept {
+            Some(attr) => attr,
+            None => self.namespace.getattr(inode).await?,
+        };
         Ok(self.with_local_changes(self.exact(attr, since).await?))
     }
 

@@ -276,9 +276,10 @@ impl Namespace {
                 attr
             }
             false => {
+                let start = self.start_request();
                 let created = self.meta.create(create).await;
                 self.evict_unless_refused(&created, &[parent]);
-                created?
+                created.inspect(|attr| self.note_found(parent, &name, attr, start))?
             }
         };
         self.set_entry(parent, &name, Some((attr.inode, kind)));

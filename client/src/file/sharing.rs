@@ -71,7 +71,7 @@ impl Files {
         !state.has_lease(range) && self.metadata.has_write_leases()
     }
 
-    fn has_writer(&self, inode: InodeId) -> bool {
+    pub(crate) fn has_writer(&self, inode: InodeId) -> bool {
         self.table.find(inode).is_some_and(|file| file.query(|state| state.writers > 0))
     }
 

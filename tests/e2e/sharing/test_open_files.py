@@ -178,8 +178,26 @@ def test_file_of_one_mount_costs_no_request_for_its_lease(mounts, nodes):
     assert requests_for(lambda path: path.write_text("a" * 50)) < 3.2
     time.sleep(2.5)
     requests_for(lambda path: path.read_text())
-    assert requests_for(lambda path: path.write_text("b" * 50)) < 3.2
+    assert requests_for(lambda path: path.write_text("b" * 50)) < 2.5
     assert requests_for(update) < 3.2
+
+
+@pytest.mark.parametrize("changer", [0, 1])
+def test_fstat_of_a_reopened_file_shows_each_change(nodes, changer):
+    os.listdir(nodes[1])
+    time.sleep(2.5)
+    changes = [
+        (lambda path: path.chmod(0o600), "st_mode", 0o100600),
+        (lambda path: os.utime(path, (5, 5)), "st_mtime", 5),
+        (lambda path: os.truncate(path, 1), "st_size", 1),
+        (lambda path: os.link(path, f"{path}.link"), "st_nlink", 2),
+        (lambda path: path.unlink(), "st_nlink", 0),
+    ]
+    for number, (change, field, value) in enumerate(changes):
+        (nodes[0] / str(number)).write_text("text")
+        with (nodes[0] / str(number)).open("r+b") as file:
+            change(nodes[changer] / str(number))
+            assert getattr(os.fstat(file.fileno()), field) == value
 
 
 def test_overlay_can_have_its_upper_layer_on_a_mount(nodes, tmp_path):

@@ -120,7 +120,10 @@ impl Namespace {
             _ if is_snapshot_inode(inode) => Some(Cover::Snapshot { generation: self.meta.generation(inode) }),
             0 => None,
             // The file may have been found again while its content was on its way.
-            1 => opens.seen.find(&inode).map(|seen| Cover::Directory(seen.no_later_than(start))),
+            1 => opens
+                .seen
+                .find(&inode)
+                .map(|seen| Cover::Directory(self.validity_from(seen.no_later_than(start), start))),
             _ => Some(Cover::Links(start)),
         };
         match cover.filter(|cover| self.holds(inode, *cover)) {
@@ -133,6 +136,17 @@ impl Namespace {
     pub(in crate::namespace) fn kept_content(&self, inode: InodeId) -> Option<Content> {
         let (content, cover) = self.lookahead().opens.contents.lock().find(inode)?;
         self.holds(inode, cover).then_some(content)
+    }
+
+    /// The answer has this client's earlier changes of the file. They matter only if it has moved.
+    fn validity_from(&self, seen: Validity, start: RequestStart) -> Validity {
+        if self.changes().is_unchanged(seen.name, seen.mark) { Validity { mark: start.mark, ..seen } } else { seen }
+    }
+
+    /// The attributes that the last open has brought, if they are current.
+    pub(crate) fn kept_attr(&self, inode: InodeId) -> Option<Attr> {
+        // Removing one of several names does not count as a change of the inode.
+        self.kept_content(inode).map(|content| content.attr).filter(|attr| attr.nlink == 1)
     }
 
     fn holds(&self, inode: InodeId, cover: Cover) -> bool {
