@@ -318,7 +318,7 @@ impl Leader {
         let mut files = Vec::from_iter(InodeRange::of(inode).inodes());
         files.retain(|file| *file != directory && directory_of(*file) == Some(directory));
         let mut table = self.writer_table();
-        files.retain(|file| !table.files.contains_key(file));
+        files.retain(|file| table.files.get(file).is_none_or(|writers| writers.is_left_to(session)));
         for file in &files {
             grant(&mut table, *file, session, FileRange::ALL, number, true);
         }

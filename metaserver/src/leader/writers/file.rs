@@ -101,6 +101,11 @@ impl FileWriters {
         self.sessions().any(|holder| holder != session)
     }
 
+    /// Whether a client has the whole file without an interruption, and nobody waits for it.
+    pub fn is_left_to(&self, session: SessionId) -> bool {
+        self.waiters.is_empty() && self.is_uninterrupted(session) && self.ranges.get(&0) == Some(&(u64::MAX, session))
+    }
+
     pub fn range_count(&self) -> usize {
         self.ranges.len()
     }
