@@ -49,7 +49,7 @@ pub(crate) mod take_over;
 pub(crate) mod unstored;
 mod write;
 
-pub use mapped::UnwantedPages;
+pub use mapped::unwanted::UnwantedPages;
 pub(crate) use metadata::{Committed, Metadata, OutgoingCommit};
 pub(crate) use open_files::Files;
 pub use open_files::{BUFFER_BYTES_MIN, Usage};

@@ -70,9 +70,9 @@ impl Client {
         self.read(handle, offset, length).await
     }
 
-    /// The open files of which the kernel has got pages that a program can change.
-    pub fn mapped_files(&self) -> Vec<InodeId> {
-        self.shared.files.mapped_files()
+    /// For a take-over: all pages in the kernel that a program can change.
+    pub fn mapped_pages(&self) -> Vec<UnwantedPages> {
+        self.shared.files.mapped_pages()
     }
 
     pub fn can_write(&self, handle: HandleId) -> bool {
@@ -113,6 +113,11 @@ impl Client {
     /// The pages whose bases take too much memory. Ask after each read of pages and each write.
     pub fn evict_pages(&self) -> Vec<UnwantedPages> {
         self.shared.files.evict_pages()
+    }
+
+    /// The pages of a file that others change, if it has too many bases. Ask after reading pages.
+    pub fn scattered_pages(&self, inode: InodeId) -> Option<UnwantedPages> {
+        self.shared.files.scattered_pages(inode)
     }
 
     /// Whether the kernel may have pages of the file that a program can change.

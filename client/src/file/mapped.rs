@@ -5,6 +5,7 @@
 //! If those are not known, the write fails.
 
 mod pins;
+pub(super) mod unwanted;
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -12,40 +13,19 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use pando_types::limits::INLINE_BYTES_MAX;
-use pando_types::{Extent, FileRange, FsError, InodeId};
+use pando_types::{Extent, FileRange, FsError};
 use tokio::sync::RwLockReadGuard;
 
 use crate::file::Files;
 use crate::file::handle::HandleId;
+use crate::file::mapped::unwanted::{Unwanted, UnwantedPages};
 use crate::file::metadata::is_outage;
 use crate::file::open_file::OpenFile;
 use crate::file::state::FileState;
 use crate::file::state::page_bases::PageBase;
-use crate::file::state::page_copies::PageCopy;
 
 /// How long a closing client waits for the pages that are being written.
 const STOP_TIME_MAX: Duration = Duration::from_secs(1);
-
-/// Pages that the kernel should drop: they differ from the file, or their base is evicted.
-pub struct UnwantedPages {
-    file: Arc<OpenFile>,
-    copy: Arc<PageCopy>,
-}
-
-impl UnwantedPages {
-    pub fn inode(&self) -> InodeId {
-        self.file.inode
-    }
-
-    pub fn range(&self) -> FileRange {
-        self.copy.range()
-    }
-
-    /// Call it when the kernel has dropped the pages.
-    pub fn forget(self) {
-        self.file.with(|state| state.forget_page_copy(&self.copy));
-    }
-}
 
 /// A range that no other client changes between its read and its write.
 struct LeasedPages<'a> {
@@ -136,12 +116,6 @@ impl Files {
         are_recorded && Box::pin(self.pin_for_fault(file, segments)).await
     }
 
-    /// See [`crate::Client::evict_pages`].
-    pub(crate) fn evict_pages(&self) -> Vec<UnwantedPages> {
-        let evicted = self.page_copies.evict().into_iter();
-        evicted.filter_map(|copy| Some(UnwantedPages { file: self.table.find(copy.inode)?, copy })).collect()
-    }
-
     /// See [`crate::Client::write_pages`].
     pub(crate) async fn write_pages(
         self: &Arc<Self>,
@@ -179,7 +153,7 @@ impl Files {
             state.begin_mapping(0, &self.page_copies);
             state.change_page_base(range, PageBase::Copied(copy.clone()));
         });
-        Ok(Some(UnwantedPages { file: file.clone(), copy }))
+        Ok(Some(UnwantedPages { file: file.clone(), pages: Unwanted::Copied(copy) }))
     }
 
     /// Saves the next merge of these pages a read.
@@ -281,12 +255,6 @@ impl Files {
     /// See [`crate::Client::has_mapped_pages`].
     pub(crate) fn has_mapped_pages(&self, id: HandleId) -> bool {
         self.handle(id).is_ok_and(|handle| handle.file.query(FileState::has_mapped_pages))
-    }
-
-    /// See [`crate::Client::mapped_files`].
-    pub(crate) fn mapped_files(&self) -> Vec<InodeId> {
-        let files = self.table.all().into_iter();
-        files.filter(|file| file.query(FileState::has_mapped_pages)).map(|file| file.inode).collect()
     }
 
     /// See [`crate::Client::take_unshown_change`].

@@ -215,6 +215,17 @@ impl KernelCache {
         self.blocking(move |kernel| kernel.drop_range(inode, offset, length)).await;
     }
 
+    pub(crate) async fn drop_unwanted(&self, unwanted: Vec<pando_client::UnwantedPages>) {
+        for pages in unwanted {
+            match pages.range() {
+                // To the kernel, a length of 0 means the rest of the file.
+                Some(range) => self.drop_range(pages.inode(), range.offset, range.length.max(1)).await,
+                None => self.drop_pages(pages.inode(), 0).await,
+            }
+            pages.forget();
+        }
+    }
+
     /// Drops pages from `offset` on, but returns early if that blocks on a page's lock.
     pub(crate) async fn drop_unlocked_pages(&self, inode: InodeId, offset: u64, threads: &CallingThreads) {
         let ((sender, thread), inspected) = (oneshot::channel(), threads.clone());

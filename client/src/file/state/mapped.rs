@@ -58,6 +58,20 @@ impl FileState {
         }
     }
 
+    /// Returns true if the kernel must now drop all pages.
+    pub(crate) fn begin_purge_of_bases(&mut self) -> bool {
+        self.mapped.as_mut().is_some_and(|mapped| mapped.begin_purge())
+    }
+
+    pub(crate) fn end_purge_of_bases(&mut self) {
+        self.mapped.iter_mut().for_each(|mapped| mapped.end_purge());
+    }
+
+    /// Records that the kernel has no page from before `version`.
+    pub(crate) fn note_pages_dropped(&mut self, version: u64) {
+        self.mapped.iter_mut().for_each(|mapped| mapped.shown_version = version.max(mapped.shown_version));
+    }
+
     /// Whether another client may have changed the file since the kernel got a page of it.
     pub(crate) fn may_have_stale_pages(&self) -> bool {
         match &self.mapped {

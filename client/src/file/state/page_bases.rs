@@ -7,12 +7,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use pando_types::{Extent, FileRange, SegmentId};
+use pando_types::{Extent, FileRange, RangeSet, SegmentId};
 
 use crate::file::state::page_copies::{PageCopies, PageCopy};
 
-/// The most ranges with a base, at about 100 bytes each. They cover 32 GiB of random page faults.
+/// The most ranges with a base, at about 100 bytes each.
 const BASES_MAX: usize = 256 << 10;
+/// A purge begins with this many, which cover 8 GiB of random page faults. Its writes add more.
+const PURGED_BASES_MIN: usize = BASES_MAX / 4;
 
 /// Where the earlier content of some pages is.
 #[derive(Clone)]
@@ -30,6 +32,8 @@ pub(super) struct MappedPages {
     bases: BTreeMap<u64, (u64, PageBase)>,
     /// How many of these ranges lie in each segment.
     segments: BTreeMap<SegmentId, usize>,
+    /// While the kernel drops all pages: the ranges that have got a base since it began.
+    renewed: Option<RangeSet>,
     pub(super) copies: Arc<PageCopies>,
     /// While the file has this version, only this client has changed it since the first page.
     pub(super) own_version: u64,
@@ -59,6 +63,7 @@ impl MappedPages {
         MappedPages {
             bases: BTreeMap::new(),
             segments: BTreeMap::new(),
+            renewed: None,
             copies,
             own_version: version,
             shown_version: version,
@@ -67,6 +72,25 @@ impl MappedPages {
 
     pub(super) fn segments(&self) -> BTreeSet<SegmentId> {
         self.segments.keys().copied().collect()
+    }
+
+    pub(super) fn begin_purge(&mut self) -> bool {
+        let is_due = self.renewed.is_none() && self.bases.len() >= PURGED_BASES_MIN;
+        if is_due {
+            self.renewed = Some(RangeSet::default());
+        }
+        is_due
+    }
+
+    pub(super) fn end_purge(&mut self) {
+        let renewed = self.renewed.take().expect("the purge has begun");
+        let mut at = 0;
+        for (start, end) in renewed.iter().chain([(u64::MAX, u64::MAX)]) {
+            if at < start {
+                self.remove(FileRange::between(at, start));
+            }
+            at = end;
+        }
     }
 
     fn insert(&mut self, start: u64, end: u64, base: PageBase) {
@@ -116,10 +140,33 @@ impl MappedPages {
         }
         self.remove(range);
         let has_room = self.bases.len() < BASES_MAX;
+        if let Some(renewed) = self.renewed.as_mut().filter(|renewed| renewed.len() < BASES_MAX) {
+            renewed.insert(range.offset, range.end());
+        }
         match self.bases.range_mut(..range.offset).next_back() {
             Some((_, (end, last))) if *end == range.offset && last.continues(&base) => *end = range.end(),
             _ if has_room => self.insert(range.offset, range.end(), base),
             _ => {}
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::memory::budget::Budget;
+
+    #[test]
+    fn purge_keeps_only_the_bases_of_pages_that_were_read_during_it() {
+        let page = |number: usize| FileRange { offset: number as u64 * 8192, length: 4096 };
+        let mut mapped = MappedPages::new(1, PageCopies::new(Budget::new(1 << 20, 0)));
+        for number in 0..PURGED_BASES_MIN {
+            assert!(!mapped.begin_purge());
+            mapped.set(page(number), PageBase::Zeros);
+        }
+        assert!(mapped.begin_purge() && !mapped.begin_purge());
+        mapped.set(page(7), PageBase::Zeros);
+        mapped.end_purge();
+        assert_eq!(Vec::from_iter(mapped.within(FileRange::ALL).into_iter().map(|(range, _)| range)), [page(7)]);
     }
 }

@@ -289,13 +289,7 @@ impl KernelRequest {
             return;
         }
         let kernel_cache = self.fs.kernel_cache.clone();
-        self.client.workers().spawn("unwanted-pages", async move {
-            for pages in unwanted {
-                // To the kernel, a length of 0 means the rest of the file.
-                kernel_cache.drop_range(pages.inode(), pages.range().offset, pages.range().length.max(1)).await;
-                pages.forget();
-            }
-        });
+        self.client.workers().spawn("unwanted-pages", async move { kernel_cache.drop_unwanted(unwanted).await });
     }
 
     /// The kernel sets `kill_privileges` for the real caller, which may be a squashed root.

@@ -52,6 +52,7 @@ impl KernelRequest {
             let growths = self.fs.pages.with(inode, |file| file.begin_read(handle, self.thread));
             let bytes = self.client.read_pages(HandleId(handle), offset, length).await?;
             self.drop_unwanted(self.client.evict_pages());
+            self.drop_unwanted(Vec::from_iter(self.client.scattered_pages(inode)));
             self.check_unchanged_database(inode, HandleId(handle))?;
             if bytes.len() == length {
                 return Ok(bytes);

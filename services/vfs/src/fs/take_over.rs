@@ -101,9 +101,7 @@ impl Vfs {
     /// Has the kernel write and drop the pages that programs can change. Only the process that has
     /// served such a page can merge it with the changes of other mounts.
     pub async fn drop_mapped_pages(&self) {
-        for inode in self.client.mapped_files() {
-            self.kernel_cache.drop_pages(inode, 0).await;
-        }
+        self.kernel_cache.drop_unwanted(self.client.mapped_pages()).await;
     }
 
     fn mark_broken(&self, saved: &mut SavedHandle, record: &mut StateRecord) {
