@@ -13,7 +13,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use pando_types::limits::INLINE_BYTES_MAX;
-use pando_types::{Extent, FileRange, FsError};
+use pando_types::request::{CheckUnchanged, LEASED_RANGES_MAX};
+use pando_types::{Extent, FileRange, FsError, RangeSet};
 use tokio::sync::RwLockReadGuard;
 
 use crate::file::Files;
@@ -62,6 +63,18 @@ fn apply_changes(current: &mut [u8], page: &[u8], base: impl Iterator<Item = u8>
         if *byte != base {
             *current = *byte;
         }
+    }
+}
+
+fn add_differences(found: &mut RangeSet, offset: u64, old: &[u8], new: &[u8]) {
+    let mut at = 0;
+    while at < old.len() {
+        let differs = old[at] != new[at];
+        let end = (at..old.len()).find(|&next| (old[next] != new[next]) != differs).unwrap_or(old.len());
+        if differs {
+            found.insert(offset + at as u64, offset + end as u64);
+        }
+        at = end;
     }
 }
 
@@ -224,13 +237,11 @@ impl Files {
         let mut merged = current.clone();
         let bases = file.query(|state| state.page_bases(range));
         let within = |part: FileRange| (part.offset - range.offset) as usize..(part.end() - range.offset) as usize;
+        let mut unexplained = RangeSet::default();
         let mut at = range.offset;
         for (part, base) in bases.into_iter().chain([(FileRange::between(range.end(), range.end()), PageBase::Zeros)]) {
             let unknown = within(FileRange::between(at, part.offset));
-            // Without a base, a page is safe only where it has all that the file has.
-            if merged[unknown.clone()].iter().zip(&pages[unknown.clone()]).any(|(now, page)| *now != 0 && now != page) {
-                return Err(unknown_base());
-            }
+            add_differences(&mut unexplained, at, &merged[unknown.clone()], &pages[unknown.clone()]);
             merged[unknown.clone()].copy_from_slice(&pages[unknown]);
             let current = &mut merged[within(part)];
             let page = &pages[within(part)];
@@ -249,7 +260,30 @@ impl Files {
             }
             at = part.end();
         }
+        if !unexplained.is_empty() && !self.are_own_stores(file, range, unexplained).await? {
+            return Err(unknown_base());
+        }
         Ok(PageMerge { current, merged })
+    }
+
+    /// Whether no other client has written the bytes in which pages without a base differ.
+    async fn are_own_stores(&self, file: &OpenFile, pages: FileRange, mut bytes: RangeSet) -> Result<bool, FsError> {
+        for (range, source) in self.with_map(file, |state| state.sources_as_bases(pages)).await? {
+            if matches!(source, PageBase::Zeros) {
+                bytes.remove(range.offset, range.end());
+            }
+        }
+        if !self.metadata.has_write_leases() {
+            return Ok(bytes.is_empty());
+        }
+        let since = file.query(FileState::oldest_page_version);
+        for ranges in bytes.to_file_ranges().chunks(LEASED_RANGES_MAX) {
+            if !self.metadata.is_unchanged(CheckUnchanged { inode: file.inode, ranges: ranges.to_vec(), since }).await?
+            {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     /// See [`crate::Client::has_mapped_pages`].

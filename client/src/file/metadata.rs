@@ -9,7 +9,9 @@ use pando_metaclient::Moment;
 use pando_metaclient::meta::SharedAnswer;
 use pando_metaclient::sent_commit::{CommitId, SentCommit};
 use pando_types::command::{Commit, DamageChange, LoggedObject, WriteGuard};
-use pando_types::request::{BandwidthGrant, Content, LoggedBytes, PinSegments, ReturnWrites, ShareFile, TakeBandwidth};
+use pando_types::request::{
+    BandwidthGrant, CheckUnchanged, Content, LoggedBytes, PinSegments, ReturnWrites, ShareFile, TakeBandwidth,
+};
 use pando_types::{Attr, Errno, ErrorKind, Extent, FsError, InodeId, ProjectId, SegmentId, SessionId, ShardId};
 
 use crate::file::receipt::{CommitReceipt, CommitSenders, FileFate};
@@ -54,6 +56,9 @@ pub(crate) trait Metadata: SegmentMetadata {
         unreachable!("there are no write leases")
     }
     fn pin(&self, _request: PinSegments) -> BoxFuture<'_, Result<Vec<SegmentId>, FsError>> {
+        unreachable!("there are no write leases")
+    }
+    fn is_unchanged(&self, _request: CheckUnchanged) -> BoxFuture<'_, Result<bool, FsError>> {
         unreachable!("there are no write leases")
     }
     fn return_writes(&self, _answer: ReturnWrites) -> BoxFuture<'_, Result<(), FsError>> {

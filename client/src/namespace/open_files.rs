@@ -8,7 +8,9 @@ use pando_metaclient::meta::SharedAnswer;
 use pando_metaclient::sent_commit::{CommitId, SentCommit};
 use pando_tasks::Supervisor;
 use pando_types::command::DamageChange;
-use pando_types::request::{BandwidthGrant, Content, LoggedBytes, PinSegments, ReturnWrites, ShareFile, TakeBandwidth};
+use pando_types::request::{
+    BandwidthGrant, CheckUnchanged, Content, LoggedBytes, PinSegments, ReturnWrites, ShareFile, TakeBandwidth,
+};
 use pando_types::{Attr, Errno, Extent, FeatureLevel, FsError, InodeId, ProjectId, SegmentId, SessionId, ShardId};
 
 use super::Namespace;
@@ -89,6 +91,10 @@ impl Metadata for Namespace {
 
     fn pin(&self, request: PinSegments) -> BoxFuture<'_, Result<Vec<SegmentId>, FsError>> {
         Box::pin(self.meta.pin_segments(request))
+    }
+
+    fn is_unchanged(&self, request: CheckUnchanged) -> BoxFuture<'_, Result<bool, FsError>> {
+        Box::pin(self.meta.is_unchanged(request))
     }
 
     fn return_writes(&self, answer: ReturnWrites) -> BoxFuture<'_, Result<(), FsError>> {

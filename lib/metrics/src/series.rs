@@ -123,7 +123,9 @@ impl GatewaySeries {
 pub fn request_kind(request: &Request) -> Option<&'static str> {
     let read = match request {
         Request::Read(read) => read,
-        Request::File(FileRequest::ShareFile(_) | FileRequest::PinSegments(_)) => return Some("read"),
+        Request::File(FileRequest::ShareFile(_) | FileRequest::PinSegments(_) | FileRequest::CheckUnchanged(_)) => {
+            return Some("read");
+        }
         _ => return request.envelope().map(|_| "change"),
     };
     Some(match read.query {

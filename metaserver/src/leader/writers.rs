@@ -386,7 +386,11 @@ impl Leader {
         let now = Instant::now();
         let mut table = self.writer_table();
         if let Some(writers) = table.files.get_mut(&answer.recall.inode) {
+            let needs_history = answer.is_mapped && writers.holder(session).is_some();
             writers.apply_return(session, answer, now);
+            if needs_history {
+                table.shared.insert(answer.recall.inode, now);
+            }
         }
         table.tidy(answer.recall.inode, now);
     }

@@ -86,6 +86,9 @@ pub(super) async fn dispatch(
         FileRequest::ListDamaged(request) => Box::pin(answer(request, |r| list_damaged(node, caller, r))).await,
         FileRequest::ShareFile(request) => Box::pin(answer(request, |r| writers::share(node, caller, epoch, r))).await,
         FileRequest::PinSegments(request) => answer(request, |r| writers::pin(node, caller, epoch, r)).await,
+        FileRequest::CheckUnchanged(request) => {
+            answer(request, |r| writers::is_unchanged(node, caller, epoch, r)).await
+        }
         FileRequest::ReturnWrites(request) => answer(request, |r| writers::take_return(node, caller, epoch, r)).await,
         FileRequest::ReadLockHost(request) => Box::pin(answer(request, |r| lock_host(node, caller, epoch, r))).await,
         FileRequest::ReadRoom(request) => Box::pin(answer(request, |r| room::read(node, epoch, r))).await,

@@ -150,6 +150,7 @@ impl Confined<'_> {
             FileRequest::CloseSession(_) => return Ok(Response::Done),
             FileRequest::FindBlocker(find) => find.inode = self.confine_inode(find.inode).await?,
             FileRequest::PinSegments(pin) => pin.inode = self.confine_inode(pin.inode).await?,
+            FileRequest::CheckUnchanged(check) => check.inode = self.confine_inode(check.inode).await?,
             FileRequest::ShareFile(share) => share.inode = self.confine_inode(share.inode).await?,
             FileRequest::ReadLockHost(read) => return self.lock_host(read.clone()).boxed().await,
             FileRequest::ListDamaged(list) => return self.list_damaged(*list).boxed().await,

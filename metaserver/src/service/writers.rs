@@ -2,12 +2,15 @@
 //!
 //! Not here: granting and recalling (`leader/writers.rs`).
 
+use pando_engine::read;
 use pando_types::caller::Caller;
 use pando_types::request::{
-    Answer, Content, CopyBody, FileAccess, GetAttr, InodeRead, InodeRef, Located, NameRead, Partial, PinSegments,
-    Query, ReadContent, Response, ReturnWrites, ShareFile, SharedFile,
+    Answer, CheckUnchanged, Content, CopyBody, FileAccess, GetAttr, InodeRead, InodeRef, LEASED_RANGES_MAX, Located,
+    NameRead, Partial, PinSegments, Query, ReadContent, Response, ReturnWrites, ShareFile, SharedFile,
 };
-use pando_types::{Attr, Errno, FeatureLevel, FileKind, FsError, InodeId, MapEpoch, Reply, SegmentId, SessionId};
+use pando_types::{
+    Attr, Errno, FeatureLevel, FileKind, FsError, InodeId, MapEpoch, RangeSet, Reply, SegmentId, SessionId,
+};
 
 use super::file::read_inode;
 use crate::leader::writers::{Granted, Sharing};
@@ -69,6 +72,20 @@ pub(super) async fn pin(
     request: PinSegments,
 ) -> Result<Vec<SegmentId>, FsError> {
     node.route(epoch, request.inode)?.pin_segments(caller.session, request).await
+}
+
+pub(super) async fn is_unchanged(
+    node: &LocalNode,
+    caller: &Caller,
+    epoch: MapEpoch,
+    CheckUnchanged { inode, ranges, since }: CheckUnchanged,
+) -> Result<bool, FsError> {
+    if ranges.len() > LEASED_RANGES_MAX {
+        return Err(Errno::E2BIG.into());
+    }
+    let ranges = RangeSet::from_iter(ranges.iter().map(|range| (range.offset, range.end())));
+    let leader = node.route(epoch, inode)?;
+    leader.replica.read(|view| read::is_unchanged_since(view, inode, &ranges, since, caller.session)).await
 }
 
 /// The live files in an answer whose attributes other clients may be changing.

@@ -107,15 +107,35 @@ def test_mapping_beyond_its_page_copies_survives_an_overwrite_of_its_segments(cl
     assert (nodes[2] / "array").read_bytes().count(b"A" + b"B" * 4095) == size // 4096
 
 
-@pytest.mark.parametrize("restart", ["replace", "crash"])
-def test_dirty_page_from_before_a_take_over_overwrites_no_other_mount(cluster, nodes, restart):
-    mount = cluster.mount_at(cluster.folder / restart)
-    (nodes[0] / "array").write_bytes(b"." * 12)
+def test_dirty_page_that_no_other_mount_has_changed_survives_a_crash(cluster, nodes):
+    mount = cluster.mount_at(cluster.folder / "crashing")
+    (nodes[0] / "array").write_bytes(b"." * 16384)
+    path = mount.point / nodes[0].name / "array"
+    with path.open("r+b") as file, mmap.mmap(file.fileno(), 0) as array:
+        array[:2] = b"AA"
+        array.flush()
+        array[2:4] = b"aa"
+        with (nodes[1] / "array").open("r+b") as other:
+            os.pwrite(other.fileno(), b"BBBB", 16380)
+        mount.crash()
+        array.flush()
+    mount.kill()
+    assert (nodes[2] / "array").read_bytes() == b"AAaa" + b"." * 16376 + b"BBBB"
+
+
+@pytest.mark.parametrize(
+    ("restart", "theirs"), [("replace", b"BBBB"), ("crash", b"BBBB"), ("crash", bytes(4))]
+)
+def test_dirty_page_from_before_a_take_over_overwrites_no_other_mount(
+    cluster, nodes, restart, theirs
+):
+    mount = cluster.mount_at(cluster.folder / f"{restart}-{theirs.hex()}")
+    (nodes[0] / "array").write_bytes(bytes(4) + b"." * 8)
     file = os.open(mount.point / nodes[0].name / "array", os.O_RDWR)
     array = mmap.mmap(file, 0)
     array[:4] = b"AAAA"
     with (nodes[1] / "array").open("r+b") as other:
-        os.pwrite(other.fileno(), b"BBBB", 8)
+        os.pwrite(other.fileno(), theirs, 8)
     if restart == "replace":
         worker = mount.serving_pid
         harness.under_test().run("mount", "--replace", mount.point)
@@ -126,7 +146,7 @@ def test_dirty_page_from_before_a_take_over_overwrites_no_other_mount(cluster, n
         mount.crash()
         with pytest.raises(OSError, match=os.strerror(errno.EIO)):
             array.flush()
-        assert (nodes[2] / "array").read_bytes()[8:] == b"BBBB"
+        assert (nodes[2] / "array").read_bytes()[8:] == theirs
     mount.kill()
     with suppress(OSError):
         array.close()

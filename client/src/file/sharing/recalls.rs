@@ -44,8 +44,9 @@ impl Files {
             self.grants.void(recall.inode);
         }
         let Some(file) = self.table.find(recall.inode) else {
-            return ReturnWrites { recall, released: FileRange::ALL, has_failed: false };
+            return ReturnWrites { recall, released: FileRange::ALL, has_failed: false, is_mapped: false };
         };
+        let is_mapped = file.query(FileState::has_mapped_pages);
         let RecallNeed::Write(wanted) = recall.need else {
             let is_due =
                 |state: &FileState| recall.need == RecallNeed::ReadByWriter || !state.is_hidden(Instant::now());
@@ -57,7 +58,12 @@ impl Files {
                 file.with(FileState::mark_shared);
             }
             let _pages = file.merging.write().await;
-            return ReturnWrites { recall, released: file.with(FileState::release_if_clean), has_failed: false };
+            return ReturnWrites {
+                recall,
+                released: file.with(FileState::release_if_clean),
+                has_failed: false,
+                is_mapped,
+            };
         };
         let released = {
             let _pages = file.merging.write().await;
@@ -66,7 +72,7 @@ impl Files {
         let has_failed = released.needs_commit
             && !self.commit_for_others(&file).await
             && file.query(|state| state.has_changes_in(released.range));
-        ReturnWrites { recall, released: released.range, has_failed }
+        ReturnWrites { recall, released: released.range, has_failed, is_mapped }
     }
 
     /// Waits briefly for a grant that is on its way, so that its write is not starved.

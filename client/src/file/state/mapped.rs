@@ -86,6 +86,11 @@ impl FileState {
         self.mapped.as_ref().map(|mapped| mapped.shown_version)
     }
 
+    /// The kernel's pages have all changes of others up to this version.
+    pub(crate) fn oldest_page_version(&self) -> u64 {
+        self.mapped.as_ref().map_or(0, |mapped| mapped.own_version)
+    }
+
     pub(crate) fn base_segments(&self) -> BTreeSet<SegmentId> {
         self.mapped.as_ref().map(|mapped| mapped.segments()).unwrap_or_default()
     }

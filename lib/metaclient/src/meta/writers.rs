@@ -3,7 +3,9 @@
 use std::time::{Duration, Instant};
 
 use pando_types::command::{Commit, LoggedObject, WriteGuard};
-use pando_types::request::{ChangeHints, FileAccess, FileIntent, PinSegments, ReturnWrites, ShareFile, SharedFile};
+use pando_types::request::{
+    ChangeHints, CheckUnchanged, FileAccess, FileIntent, PinSegments, ReturnWrites, ShareFile, SharedFile,
+};
 use pando_types::{Attr, Command, Errno, FsError, InodeId, SegmentId};
 
 use super::Meta;
@@ -77,6 +79,10 @@ impl Meta {
     }
 
     pub async fn pin_segments(&self, request: PinSegments) -> Result<Vec<SegmentId>, FsError> {
+        self.calls.ask(request.inode.slot(), request).await
+    }
+
+    pub async fn is_unchanged(&self, request: CheckUnchanged) -> Result<bool, FsError> {
         self.calls.ask(request.inode.slot(), request).await
     }
 

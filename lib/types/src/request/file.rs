@@ -6,7 +6,7 @@ use super::access::ReadRoot;
 use super::bandwidth::{BandwidthGrant, QuotaRoom, ReadRoom, TakeBandwidth};
 use super::node_poll::{NodeRecalls, PollNode, SumTotals};
 use super::scan::{AppliedIndex, InodeSum, NameRow, ReadApplied, ScanNames, ScanPage, SumInodes};
-use super::writers::{PinSegments, ReturnWrites, ShareFile, SharedFile, WriteRecall};
+use super::writers::{CheckUnchanged, PinSegments, ReturnWrites, ShareFile, SharedFile, WriteRecall};
 use super::{FoundFiles, ListDamaged, ListKeptSettings, ListProjects, ReadProjects, RestoreSettings};
 use crate::cache_group::{MemberChanges, PollCacheGroup};
 use crate::codec::Since;
@@ -60,6 +60,7 @@ request_group! {
         ReturnWrites => (),
         ReadLockHost => Vec<u8>,
         PinSegments => Vec<SegmentId>,
+        CheckUnchanged => bool,
     }
 }
 

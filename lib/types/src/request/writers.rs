@@ -137,6 +137,8 @@ pub struct ReturnWrites {
     pub released: FileRange,
     /// The holder could not commit its changes in that range.
     pub has_failed: bool,
+    /// Its kernel keeps pages that programs can change, so the file needs a write history.
+    pub is_mapped: bool,
 }
 
 /// Keeps segments in the store that a file's mapped pages came from, also if the file drops them.
@@ -148,4 +150,14 @@ pub struct PinSegments {
     pub holder: u64,
     pub segments: Vec<SegmentId>,
     pub is_release: bool,
+}
+
+/// Asks whether the write history proves that no other session has changed these ranges after
+/// version `since`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CheckUnchanged {
+    pub inode: InodeId,
+    /// At most [`LEASED_RANGES_MAX`].
+    pub ranges: Vec<FileRange>,
+    pub since: u64,
 }

@@ -338,7 +338,12 @@ mod tests {
     }
 
     fn answer(grant: u64, need: RecallNeed, released: FileRange) -> ReturnWrites {
-        ReturnWrites { recall: WriteRecall { inode: InodeId(9), ticket: 50, grant, need }, released, has_failed: false }
+        ReturnWrites {
+            recall: WriteRecall { inode: InodeId(9), ticket: 50, grant, need },
+            released,
+            has_failed: false,
+            is_mapped: false,
+        }
     }
 
     #[test]
