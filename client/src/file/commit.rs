@@ -395,6 +395,9 @@ impl Files {
             CommitOutcome::Applied(AppliedCommit { attr, content, packed }) => {
                 let version = attr.version;
                 file.with(|state| state.apply_commit(attr, &content));
+                if packed.is_empty() && !content.extents().is_empty() {
+                    self.pin_committed(file);
+                }
                 // After the step, which may copy the blocks for mapped pages.
                 self.chunks.keep_packed(packed);
                 let inline = match content {

@@ -151,29 +151,27 @@ impl Files {
         };
         let Some(PageMerge { current, merged }) = merge else {
             self.write_leased(id, offset, pages).await?;
-            self.copy_if_shared(&file, offset, pages);
+            self.copy_if_room(&file, offset, pages);
             return Ok(None);
         };
         // The rest of the pages may be another client's, if this one has lost its lease.
         let changed = changed_span(&current, &merged);
         self.write_leased(id, offset + changed.start as u64, &merged[changed]).await?;
         if merged == pages {
-            self.copy_if_shared(&file, offset, pages);
+            self.copy_if_room(&file, offset, pages);
             return Ok(None);
         }
         let copy = self.page_copies.copy(file.inode, offset, pages);
         file.with(|state| {
             state.begin_mapping(0, &self.page_copies);
-            state.change_page_base(range, PageBase::Copied(copy.clone()));
+            state.change_page_base(range, PageBase::Copied(copy));
         });
-        Ok(Some(UnwantedPages { file: file.clone(), pages: Unwanted::Copied(copy) }))
+        Ok(Some(UnwantedPages { file: file.clone(), pages: Unwanted::Merged(range) }))
     }
 
-    /// Saves the next merge of these pages a read.
-    fn copy_if_shared(&self, file: &OpenFile, offset: u64, pages: &[u8]) {
-        if file.query(FileState::is_shared)
-            && let Some(copy) = self.page_copies.try_copy(file.inode, offset, pages)
-        {
+    /// Saves these pages a pin, and their next merge a read.
+    fn copy_if_room(&self, file: &OpenFile, offset: u64, pages: &[u8]) {
+        if let Some(copy) = self.page_copies.try_copy(file.inode, offset, pages) {
             file.with(|state| state.change_page_base(copy.range(), PageBase::Copied(copy)));
         }
     }

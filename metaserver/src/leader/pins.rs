@@ -16,8 +16,10 @@ use tokio::time::Instant;
 
 use super::Leader;
 
-/// The most pins of a shard, at about 100 bytes each. They cover some TiB of mapped files.
+/// The most pins of a shard, at about 200 bytes each. They cover some TiB of mapped files.
 const PINS_MAX: usize = 512 << 10;
+/// A pin with more holders cannot be released, and ends in time.
+const HOLDERS_MAX: usize = 8;
 /// The least time between two searches for pins that have ended.
 const SWEEP_PAUSE: Duration = Duration::from_secs(60);
 
@@ -32,24 +34,29 @@ pub(super) struct PinTable {
 
 struct Pin {
     until: Instant,
-    /// `None` for several, so that a dataset costs the same for any number of mounts.
-    holder: Option<Holder>,
+    /// `None` for many, so that a dataset costs the same for any number of mounts.
+    holders: Option<Vec<Holder>>,
 }
 
 impl PinTable {
     /// Returns false if the table is full.
     fn add(&mut self, key: (SegmentId, InodeId), holder: Holder, now: Instant) -> bool {
-        let known = self.pins.get(&key);
-        if known.is_none() && self.pins.len() >= PINS_MAX {
+        if self.pins.len() >= PINS_MAX && !self.pins.contains_key(&key) {
             return false;
         }
-        let is_alone = known.is_none_or(|pin| pin.holder == Some(holder));
-        self.pins.insert(key, Pin { until: now + PIN_TIME, holder: is_alone.then_some(holder) });
+        let pin = self.pins.entry(key).or_insert(Pin { until: now, holders: Some(Vec::new()) });
+        pin.until = now + PIN_TIME;
+        if let Some(holders) = pin.holders.as_mut().filter(|holders| !holders.contains(&holder)) {
+            holders.push(holder);
+        }
+        pin.holders.take_if(|holders| holders.len() > HOLDERS_MAX);
         true
     }
 
     fn release(&mut self, key: (SegmentId, InodeId), holder: Holder) {
-        if self.pins.get(&key).is_some_and(|pin| pin.holder == Some(holder)) {
+        let Some(holders) = self.pins.get_mut(&key).and_then(|pin| pin.holders.as_mut()) else { return };
+        holders.retain(|other| *other != holder);
+        if holders.is_empty() {
             self.pins.remove(&key);
         }
     }
@@ -120,21 +127,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pin_of_one_holder_ends_with_its_release_and_that_of_several_in_time() {
+    fn pin_ends_with_its_last_release_or_with_many_holders_in_time() {
         let id = SegmentId::new(SessionId(1), SlotId(0), 1);
         let key = (id, InodeId(7));
         let [first, second] = [(SessionId(1), 1), (SessionId(1), 2)];
         let now = Instant::now();
         let mut table = PinTable::default();
         table.add(key, first, now);
+        table.add(key, second, now);
         table.release(key, second);
         assert_eq!(table.files_of(id), [InodeId(7)]);
         table.release(key, first);
         assert_eq!(table.files_of(id), []);
 
-        table.add(key, first, now);
-        table.add(key, second, now);
-        table.release(key, second);
+        let many = Vec::from_iter((0..=HOLDERS_MAX as u64).map(|session| (SessionId(session), 1)));
+        assert!(many.iter().all(|holder| table.add(key, *holder, now)));
+        many.into_iter().for_each(|holder| table.release(key, holder));
         table.sweep(now + PIN_TIME / 2);
         assert_eq!(table.files_of(id), [InodeId(7)]);
         table.sweep(now + PIN_TIME);

@@ -94,6 +94,24 @@ pub async fn after_own_commits(job: &Job) {
     }
 }
 
+/// Nothing recalls the mapper's lease before its segments die, as in a repack.
+async fn just_after_a_commit(job: &Job) {
+    let file = MappedFile::create(job, LARGE_BYTES).await;
+    let others = segments_after_gc(job).await;
+    fill(&file.mapper, LARGE_BYTES, 2).await;
+    file.mapper.sync().await.unwrap();
+    sleep(Duration::from_millis(200)).await;
+    job.machines[0].link.set(LinkState::Down);
+    let bases = &segments_after_gc(job).await - &others;
+    let truncating = OpenMode { truncate: true, ..UNSTAGED };
+    SimFile::open(&job.machines[1], file.inode, truncating).await.unwrap().close().await.unwrap();
+    sleep(Duration::from_secs(1)).await;
+    assert!(!bases.is_disjoint(&segments_after_gc(job).await), "the committed bases are deleted");
+    job.machines[0].link.set(LinkState::Up);
+    sleep(Duration::from_secs(10)).await;
+    file.check(2).await;
+}
+
 pub async fn beyond_the_copies(job: &Job) {
     for restarts_servers in [false, true] {
         let others = segments_after_gc(job).await;
@@ -110,6 +128,7 @@ pub async fn beyond_the_copies(job: &Job) {
         sleep(Duration::from_secs(10)).await;
         assert!(bases.is_disjoint(&segments_after_gc(job).await), "a closed file keeps its pins");
     }
+    just_after_a_commit(job).await;
     job.unmount().await;
     job.check_nothing_leaks().await;
 }

@@ -1,7 +1,7 @@
 //! Has the leader keep the segments that are the bases of mapped pages.
 //!
-//! Invariant: a base is pinned before the kernel gets its page, or before this client returns the
-//! write lease that keeps others from overwriting it.
+//! Invariant: a base is pinned before the kernel gets its page, or just after its own commit and
+//! before this client returns the write lease.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -18,7 +18,7 @@ use crate::file::open_file::OpenFile;
 use crate::file::pinned::PinnedSegments;
 use crate::file::state::FileState;
 
-/// How often the pins follow the bases. It is well below the minute between two repacks.
+/// How often the pins follow the bases.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(5);
 /// After this time a page fault keeps a copy instead.
 const FAULT_WAIT_MAX: Duration = Duration::from_secs(1);
@@ -57,6 +57,16 @@ impl Files {
         match self.pin(&mut pinned, &needed).await {
             Ok(_) => self.unpin(&mut pinned, &needed).await,
             Err(error) => tracing::debug!(inode = %file.inode, %error, "cannot pin the segments of a mapping yet"),
+        }
+    }
+
+    /// A repack needs no lease, and may take a committed segment out of its file at any time.
+    pub(in crate::file) fn pin_committed(self: &Arc<Self>, file: &OpenFile) {
+        if file.pinned.get().is_some()
+            && let Some(file) = self.table.find(file.inode)
+        {
+            let files = self.clone();
+            self.workers.spawn("segment-pins", async move { files.update_pins(&file).await });
         }
     }
 

@@ -17,7 +17,9 @@ pub struct UnwantedPages {
 }
 
 pub(super) enum Unwanted {
-    /// They differ from the file, or their copy is evicted.
+    /// They differ from the file. Their base stays, because another write may be on its way.
+    Merged(FileRange),
+    /// Their copy is evicted.
     Copied(Arc<PageCopy>),
     /// All pages, because the file has too many bases.
     Scattered,
@@ -32,12 +34,17 @@ impl UnwantedPages {
 
     /// `None` for the whole file.
     pub fn range(&self) -> Option<FileRange> {
-        if let Unwanted::Copied(copy) = &self.pages { Some(copy.range()) } else { None }
+        match &self.pages {
+            Unwanted::Merged(range) => Some(*range),
+            Unwanted::Copied(copy) => Some(copy.range()),
+            Unwanted::Scattered | Unwanted::Before(_) => None,
+        }
     }
 
     /// Call it when the kernel has dropped the pages.
     pub fn forget(self) {
         self.file.with(|state| match &self.pages {
+            Unwanted::Merged(_) => {}
             Unwanted::Copied(copy) => state.forget_page_copy(copy),
             Unwanted::Scattered => state.end_purge_of_bases(),
             Unwanted::Before(version) => state.note_pages_dropped(*version),
