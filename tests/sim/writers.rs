@@ -85,7 +85,10 @@ pub async fn run_scenario(name: &str, world: Arc<World>) {
         }
         "row_requests" => return rows::count_requests(&job).await,
         "mapped_rows" => return rows::sync_mappings_in_outages(&job).await,
-        "own_bases" => return page_bases::after_own_commits(&job).await,
+        "own_bases" => {
+            page_bases::after_own_commits(&job).await;
+            return page_bases::after_a_failure(&job).await;
+        }
         "pinned_bases" => return page_bases::beyond_the_copies(&job).await,
         "silent_rank" => return rows::write_beside_a_silent_rank(&job).await,
         "ranks" => return ranks::write_own_ranges(&job).await,

@@ -63,6 +63,14 @@ struct WritePart<'a> {
     is_last: bool,
     /// The caller has made sure that no other client has uncommitted changes there.
     is_ordered: bool,
+    /// The kernel drops a page whose write fails, so `msync` reports earlier failures instead.
+    is_page: bool,
+}
+
+impl WritePart<'_> {
+    fn whole(offset: u64, data: &[u8], kill_privileges: bool) -> WritePart<'_> {
+        WritePart { offset, data, kill_privileges, is_first: true, is_last: true, is_ordered: false, is_page: false }
+    }
 }
 
 /// Marks the end of an append of several steps, also if it fails or is cancelled.
@@ -86,7 +94,7 @@ impl Files {
         if data.len() > STEP_BYTES {
             return None;
         }
-        let part = WritePart { offset, data, kill_privileges, is_first: true, is_last: true, is_ordered: false };
+        let part = WritePart::whole(offset, data, kill_privileges);
         let handle = match self.writable(id) {
             Ok(handle) if handle.file.is_imported.load(Ordering::Acquire) => return None,
             Ok(handle) => handle,
@@ -114,7 +122,7 @@ impl Files {
         data: &[u8],
         kill_privileges: bool,
     ) -> Result<usize, FsError> {
-        let whole = WritePart { offset, data, kill_privileges, is_first: true, is_last: true, is_ordered: false };
+        let whole = WritePart::whole(offset, data, kill_privileges);
         self.write_in_steps(id, whole).await
     }
 
@@ -124,8 +132,7 @@ impl Files {
         while done < data.len() {
             let offset = offset + done as u64;
             let data = &data[done..];
-            let rest =
-                WritePart { offset, data, kill_privileges: false, is_first: true, is_last: true, is_ordered: true };
+            let rest = WritePart { is_ordered: true, is_page: true, ..WritePart::whole(offset, data, false) };
             done += self.write_in_steps(id, rest).await?;
         }
         Ok(())
@@ -191,7 +198,9 @@ impl Files {
         let WritePart { data, kill_privileges, .. } = part;
         let (length, append) = (data.len() as u64, handle.mode.append);
         handle.file.with(|state| {
-            handle.report_failure_of(state)?;
+            if !part.is_page {
+                handle.report_failure_of(state)?;
+            }
             if state.is_lost() {
                 return Err(state.last_failure());
             }

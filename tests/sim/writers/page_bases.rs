@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use pando_client::OpenMode;
+use pando_types::project::{Limit, ProjectChange, Quota};
 use pando_types::{InodeId, SegmentId};
 use tokio::time::sleep;
 
@@ -14,6 +15,7 @@ use super::file::{SimFile, WRITE, read_file};
 use super::job::Job;
 use super::link::LinkState;
 use crate::faults::repair_all;
+use crate::projects;
 use crate::world::TIMEOUT;
 
 const UNSTAGED: OpenMode = OpenMode { staged: false, ..WRITE };
@@ -131,4 +133,24 @@ pub async fn beyond_the_copies(job: &Job) {
     just_after_a_commit(job).await;
     job.unmount().await;
     job.check_nothing_leaks().await;
+}
+
+/// Another descriptor's `fsync` has failed in an outage that is over.
+pub async fn after_a_failure(job: &Job) {
+    // A write under a quota passes further checks.
+    let bytes = Limit { hard: Some(1 << 30), ..Limit::default() };
+    for directory in &job.directories {
+        projects::change(&job.world, *directory, ProjectChange::Quota(Quota { bytes, ..Quota::default() })).await;
+    }
+    sleep(Duration::from_secs(10)).await;
+    let file = MappedFile::create(job, 40 << 10).await;
+    let other = SimFile::open(&job.machines[0], file.inode, UNSTAGED).await.unwrap();
+    fill(&other, file.size, 2).await;
+    job.machines[0].link.set(LinkState::Down);
+    let repair = async {
+        sleep(Duration::from_secs(100)).await;
+        job.machines[0].link.set(LinkState::Up);
+    };
+    futures::join!(other.sync(), repair).0.unwrap();
+    file.check(2).await;
 }

@@ -65,9 +65,9 @@ impl Files {
     /// Fails with EDQUOT if a write cannot fit, and waits until the write limits allow it.
     pub(super) async fn admit(self: &Arc<Self>, handle: &FileHandle, offset: u64, length: u64) -> Result<(), FsError> {
         let Some(account) = self.account(handle.file.inode).await else { return Ok(()) };
-        handle.report_failure()?;
         let offset = (!handle.mode.append).then_some(offset);
         if !Box::pin(self.fits(&handle.file, &account, offset, length)).await {
+            handle.report_failure()?;
             Box::pin(self.keep_old_content(&handle.file)).await;
             return handle.mark_reported(Err(exceeded()));
         }
