@@ -411,3 +411,11 @@ async fn segments_of_one_session_are_listed_alone_and_deleted_in_one_request() {
     assert_eq!(faults.calls(StoreOperation::Delete), 1);
     assert_eq!(store.list().count().await, 30);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn segment_that_is_shorter_than_the_longest_tail_is_read_by_another_client() {
+    let server = Server::start();
+    let tiny = bytes(20);
+    server.store("s3://grove").await.put(id(1), segment(&tiny)).await.unwrap();
+    assert_eq!(server.store("s3://grove").await.read(id(1), 5..15).await.unwrap(), tiny[5..15]);
+}

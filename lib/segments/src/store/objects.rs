@@ -225,7 +225,7 @@ impl Objects {
             let extensions = progress.into_extensions();
             let options = GetOptions { range: Some(range.clone()), extensions, ..GetOptions::default() };
             async move {
-                let got = match self.store.get_opts(key, options).await {
+                let got = match self.get(key, options).await {
                     Ok(got) => got,
                     Err(error) => return Err(self.classify_read(key, &error).await),
                 };
@@ -235,6 +235,17 @@ impl Objects {
             }
         })
         .await
+    }
+
+    /// Some S3 servers, such as s3s-fs, fail if a suffix is longer than its object.
+    async fn get(&self, key: &Path, options: GetOptions) -> object_store::Result<GetResult> {
+        let Some(GetRange::Suffix(bytes)) = options.range else { return self.store.get_opts(key, options).await };
+        let head = GetOptions { range: Some(GetRange::Bounded(0..bytes)), ..options.clone() };
+        let error = match self.store.get_opts(key, options).await {
+            Err(error) if error.to_string().contains("<Code>InternalError</Code>") => error,
+            result => return result,
+        };
+        self.store.get_opts(key, head).await.ok().filter(|got| got.meta.size <= bytes).ok_or(error)
     }
 
     async fn body(&self, got: GetResult) -> Result<Bytes, RequestFailure> {
