@@ -2,6 +2,7 @@
 
 import errno
 import fcntl
+import mmap
 import os
 import socket
 import sqlite3
@@ -125,6 +126,17 @@ def test_only_the_first_mount_writes_a_database_that_is_locked_like_lmdb(mounts,
     again[1].write(b"second")
     for file in again:
         file.close()
+
+
+def test_second_mount_sees_the_lock_file_that_the_first_has_set_up(nodes):
+    with (nodes[0] / "lock.mdb").open("w+b") as lock:
+        fcntl.lockf(lock, fcntl.LOCK_EX, 1)
+        lock.truncate(8192)
+        with mmap.mmap(lock.fileno(), 0) as table:
+            table[:5] = b"magic"
+            fcntl.lockf(lock, fcntl.LOCK_SH, 1)
+            with (nodes[1] / "lock.mdb").open("r+b") as other:
+                assert other.read(5) == b"magic"
 
 
 def test_second_mount_gets_no_page_of_a_changed_database_even_after_a_replacement(cluster, nodes):

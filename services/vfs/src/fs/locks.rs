@@ -87,6 +87,10 @@ impl KernelRequest {
         }
         let may_join_lmdb = self.may_join_lmdb(args.inode, &wanted);
         let may_own_lmdb = self.may_own_lmdb(args.inode, &wanted);
+        if may_own_lmdb {
+            // It has set the lock file up through a mapping, and other mounts will read it.
+            self.fs.kernel_cache.drop_pages(args.inode, 0).await;
+        }
         self.take_lock(args, wanted, wait).await?;
         self.note_lmdb_owner(args.inode, &wanted);
         if may_join_lmdb || may_own_lmdb {
