@@ -128,6 +128,20 @@ def test_only_the_first_mount_writes_a_database_that_is_locked_like_lmdb(mounts,
         file.close()
 
 
+def test_second_mount_cannot_open_a_database_that_the_first_has_written(nodes):
+    first = open_database(nodes[0])
+    first[1].write(b"first")
+    with (
+        (nodes[1] / "lock.mdb").open("r+b") as lock,
+        pytest.raises(OSError, match=os.strerror(errno.EIO)),
+    ):
+        fcntl.lockf(lock, fcntl.LOCK_SH, 1)
+    for file in first:
+        file.close()
+    for file in open_database(nodes[1]) + open_database(nodes[0]):
+        file.close()
+
+
 def test_second_mount_sees_the_lock_file_that_the_first_has_set_up(nodes):
     with (nodes[0] / "lock.mdb").open("w+b") as lock:
         fcntl.lockf(lock, fcntl.LOCK_EX, 1)

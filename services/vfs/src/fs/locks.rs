@@ -96,6 +96,9 @@ impl KernelRequest {
         if may_join_lmdb || may_own_lmdb {
             Box::pin(self.note_lmdb(args.inode, wanted, may_join_lmdb)).await?;
         }
+        if let Some(lock) = self.version_lock(args.inode, wanted).await? {
+            Box::pin(self.try_lock(args, lock, false)).await?;
+        }
         Ok(())
     }
 

@@ -17,6 +17,9 @@ use super::KernelRequest;
 const SQLITE_BYTE: u64 = 128;
 /// The byte of `lock.mdb` or `NAME-lock` that each process of LMDB locks.
 const LMDB_BYTE: u64 = 0;
+/// With that lock, a process gets one at this offset plus the version at which its mount has opened
+/// the database. LMDB's other locks are at process ids, far below.
+const VERSION_LOCKS_START: u64 = 1 << 62;
 
 /// The LMDB databases that programs on this mount have open, by their data files.
 #[derive(Default)]
@@ -116,6 +119,23 @@ impl KernelRequest {
             databases.insert(data.inode, (database, record));
         }
         Ok(())
+    }
+
+    /// After a process has taken a lock: the one that goes with it, if it is opening a database.
+    /// EIO if that has changed since another mount opened it. The number of the last commit is
+    /// then only in the other mount's mapping of the lock file.
+    pub(super) async fn version_lock(&self, lock_file: InodeId, taken: Lock) -> Result<Option<Lock>, FsError> {
+        if taken.exclusive || !is_on_byte(&taken, LMDB_BYTE) {
+            return Ok(None);
+        }
+        let found = self.fs.databases.0.iter().find(|open| open.0.lock_file == lock_file).map(|open| open.0.clone());
+        let Some(database) = found else { return Ok(None) };
+        let byte = VERSION_LOCKS_START + database.version;
+        let earlier = Lock { start: VERSION_LOCKS_START - 1, end: byte - 1, ..taken };
+        if database.other_host.is_some() && Box::pin(self.other_host(lock_file, earlier)).await?.is_some() {
+            return Err(self.refuse_lmdb(database));
+        }
+        Ok(Some(Lock { start: byte, end: byte, ..taken }))
     }
 
     /// Forgets the last use of a database, once a program has the database to itself.
