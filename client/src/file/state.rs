@@ -163,6 +163,11 @@ impl FileState {
         self.all_pending().fold(self.attr.size, |size, pending| pending.size_after(size))
     }
 
+    /// The shard may already have applied the active commit.
+    fn committed_size_max(&self) -> u64 {
+        self.active.iter().map(|active| active.pending.size_after(self.attr.size)).fold(self.attr.size, u64::max)
+    }
+
     /// The changes of the active commit, and then the later ones.
     fn all_pending(&self) -> impl Iterator<Item = &PendingChange> {
         self.active.iter().map(|active| &active.pending).chain([&self.pending])

@@ -25,6 +25,7 @@ pub async fn run_all(job: &Job) {
             crash_during_a_commit(job, link, writes_again).await;
         }
     }
+    crash_after_truncating_an_unanswered_commit(job).await;
     for is_contended in [false, true] {
         unlock_without_the_store(job, is_contended).await;
     }
@@ -53,6 +54,20 @@ async fn crash_during_a_commit(job: &Job, link: LinkState, writes_again: bool) {
     sleep(2 * WRITE_BACK).await;
     let content = read_file(&job.observer, file.inode).await.unwrap();
     assert_eq!(is_synced, content == b"1" && !writes_again, "{link:?} {writes_again} {content:?}");
+}
+
+/// The file was empty before the commit, and is empty again for its program.
+async fn crash_after_truncating_an_unanswered_commit(job: &Job) {
+    let machine = &job.machines[0];
+    let file = SimFile::open(machine, job.shared_file().await, WRITE).await.unwrap();
+    file.write(0, b"gone").await.unwrap();
+    machine.link.set(LinkState::LosesRepliesFor(file.inode));
+    sleep(WRITE_BACK).await;
+    file.truncate(0).await.unwrap();
+    machine.link.set(LinkState::Up);
+    machine.crash(Duration::ZERO).await;
+    assert_eq!(read_file(&job.observer, file.inode).await.unwrap(), b"gone");
+    assert!(file.sync().await.is_err(), "a truncation is lost without an error");
 }
 
 /// The next holder gets the lock only together with the data.

@@ -91,7 +91,7 @@ impl FileState {
         for pending in self.all_pending() {
             // Without its truncation or its hole, the file shows old bytes there.
             if let Some(cut) = pending.cut {
-                ranges.insert(cut, self.attr.size);
+                ranges.insert(cut, self.committed_size_max());
             }
             ranges.merge(&pending.punched);
         }

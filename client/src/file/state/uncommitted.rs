@@ -93,7 +93,7 @@ impl FileState {
         if self.is_clean() && last_refused_handle.is_none() {
             return None;
         }
-        let to = self.size().max(self.attr.size);
+        let to = self.size().max(self.committed_size_max());
         let starts = self.all_pending().flat_map(|pending| [pending.cut, pending.punched.first()]);
         let bytes = [self.dirty.written().first(), self.sealed.iter().next().map(|piece| piece.offset)];
         let from = starts.chain(bytes).flatten().fold(self.attr.size, u64::min);
