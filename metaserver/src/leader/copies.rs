@@ -5,9 +5,10 @@
 //! Invariant: a copy is read from a state that has every change from before its lease.
 
 use pando_engine::read;
+use pando_types::holdings::SlotMask;
 use pando_types::limits::{COPIES_PER_READ_MAX, READS_PER_CONFIRMATION_MAX};
 use pando_types::request::{ConfirmedReads, Copies, ReadCopies, WantedCopy, WantedLeases};
-use pando_types::{Errno, FsError, InodeId, SessionId};
+use pando_types::{Errno, FeatureLevel, FsError, InodeId, SessionId};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
@@ -31,7 +32,17 @@ pub(crate) struct UnconfirmedRead {
 
 impl Leader {
     /// Like [`Leader::confirm_reads`], with the files that a follower's answers must mark.
-    pub async fn confirm_reads_of_follower(&self, reads: Vec<WantedLeases>) -> Result<ConfirmedReads, FsError> {
+    pub async fn confirm_reads_of_follower(
+        &self,
+        reads: Vec<WantedLeases>,
+        level: FeatureLevel,
+    ) -> Result<ConfirmedReads, FsError> {
+        if level >= FeatureLevel::WRITE_LEASES {
+            for read in reads.iter().filter(|read| !read.leases.is_empty()) {
+                self.find_old_leases().await?;
+                self.wait_for_old_leases(read.session, SlotMask::ALL).await;
+            }
+        }
         let mut confirmed = self.confirm_reads(reads).await?;
         if confirmed.leases.iter().any(|leases| !leases.is_empty()) {
             match self.written_files() {

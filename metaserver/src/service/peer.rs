@@ -102,7 +102,7 @@ async fn raft(node: &LocalNode, shard: ShardId, message: Bytes) -> Result<Bytes,
 }
 
 async fn confirm_reads(node: &LocalNode, request: ConfirmReads) -> Result<ConfirmedReads, FsError> {
-    node.leader(request.shard)?.confirm_reads_of_follower(request.reads).await
+    node.leader(request.shard)?.confirm_reads_of_follower(request.reads, node.cluster.level.present()).await
 }
 
 async fn propose_part(node: &LocalNode, shard: ShardId, command: Command) -> Result<Reply, FsError> {

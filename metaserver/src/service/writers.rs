@@ -92,8 +92,10 @@ pub(super) async fn is_unchanged(
 pub(super) fn written_elsewhere(node: &LocalNode, session: SessionId, answer: &Response) -> Vec<InodeId> {
     let mut files = files_in(answer);
     let Some(local) = files.first().and_then(|file| node.replica_with(*file)) else { return Vec::new() };
-    // An open must also wait for the clients that have yet to tell a new leader of their changes.
-    if !matches!(answer, Response::Content(_)) || !local.may_have_old_leases() {
+    // A follower answers only with copies, for which its leader has waited for the claims.
+    let knows_writers =
+        if local.is_active() { !local.may_get_claims(session) } else { matches!(answer, Response::Copies(_)) };
+    if knows_writers {
         local.retain_written_elsewhere(&mut files, session);
     }
     files

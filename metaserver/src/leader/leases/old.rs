@@ -120,9 +120,15 @@ impl Leader {
         unattached.next_check = Instant::now() + pause.clamp(PAUSE_MIN, PAUSE_MAX);
     }
 
-    /// Whether a client may still rely on a lease of an earlier leader.
-    pub(crate) fn may_have_old_leases(&self) -> bool {
-        self.leases.old.clean_term.load(Ordering::Acquire) != self.replica.group.term()
+    /// Whether a client other than `by` may have yet to tell this leader of uncommitted changes.
+    pub(crate) fn may_get_claims(&self, by: SessionId) -> bool {
+        let old = &self.leases.old;
+        let term = self.replica.group.term();
+        if old.clean_term.load(Ordering::Acquire) == term {
+            return false;
+        }
+        let has_looked = old.unattached.lock().as_ref().is_some_and(|known| known.term == term);
+        !has_looked || self.old_leases_block(by, SlotMask::ALL).is_some()
     }
 
     /// Whether a client that polls may not have reached this leader yet.
