@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use pando_types::caller::User;
-use pando_types::delegation::{Delivery, LocalChange};
+use pando_types::delegation::Delivery;
 use pando_types::{Command, Envelope, InodeId, OpId, Reply, SlotId};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -141,9 +141,8 @@ fn command_to_repeat(command: &Command) -> Option<Command> {
         | Command::DeleteSnapshotAtHome { .. }
         | Command::DeleteSnapshot { .. } => Some(command.clone()),
         Command::Deliver(delivery) => {
-            let is_commit =
-                |change: &LocalChange| matches!(change, LocalChange::Commit(_) | LocalChange::CommitLogged(..));
-            let changes: Vec<_> = delivery.changes.iter().filter(|one| !is_commit(&one.change)).cloned().collect();
+            let changes: Vec<_> =
+                delivery.changes.iter().filter(|one| one.change.commit().is_none()).cloned().collect();
             if changes.is_empty() {
                 return None;
             }

@@ -138,9 +138,9 @@ fn first_inode(delivery: &Delivery) -> InodeId {
         Some(LocalChange::SetAttr { inode, .. }) => *inode,
         Some(LocalChange::Remove { parent, .. }) => *parent,
         Some(LocalChange::Rename { rename, .. }) => rename.parent,
-        Some(LocalChange::Commit(commit) | LocalChange::CommitLogged(commit, _)) => {
-            commit.files.first().map_or(delivery.directory, |file| file.inode)
-        }
+        Some(
+            LocalChange::Commit(commit) | LocalChange::CommitLogged(commit, _) | LocalChange::CommitGuarded(commit, ..),
+        ) => commit.files.first().map_or(delivery.directory, |file| file.inode),
         None => delivery.directory,
     }
 }

@@ -26,7 +26,9 @@ pub(super) async fn admit(leader: &Leader, caller: &Caller, command: &mut Comman
         Command::CommitLogged(_, object) | Command::CommitGuarded(_, Some(object), _) => admit(object),
         Command::Deliver(delivery) => {
             for delivered in &mut delivery.changes {
-                if let LocalChange::CommitLogged(_, object) = &mut delivered.change {
+                if let LocalChange::CommitLogged(_, object) | LocalChange::CommitGuarded(_, Some(object), _) =
+                    &mut delivered.change
+                {
                     admit(object);
                 }
             }

@@ -159,9 +159,9 @@ fn each_delivered(delivery: &mut Delivery, visit: &mut impl FnMut(&mut InodeId))
             LocalChange::Rename { rename, .. } => {
                 [&mut rename.parent, &mut rename.new_parent].into_iter().for_each(&mut *visit)
             }
-            LocalChange::Commit(commit) | LocalChange::CommitLogged(commit, _) => {
-                commit.files.iter_mut().for_each(|file| visit(&mut file.inode))
-            }
+            LocalChange::Commit(commit)
+            | LocalChange::CommitLogged(commit, _)
+            | LocalChange::CommitGuarded(commit, ..) => commit.files.iter_mut().for_each(|file| visit(&mut file.inode)),
         }
     }
 }

@@ -360,6 +360,9 @@ impl HeldDelegation {
         let (sender, answer) = oneshot::channel();
         let now = state.now();
         let change = match commit.object {
+            object if commit.guards.iter().any(Option::is_some) => {
+                LocalChange::CommitGuarded(commit.commit, object, commit.guards)
+            }
             Some(object) => LocalChange::CommitLogged(commit.commit, object),
             None => LocalChange::Commit(commit.commit),
         };

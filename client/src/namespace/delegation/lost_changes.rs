@@ -136,7 +136,7 @@ pub(super) fn affected_inodes(change: &LocalChange) -> [Option<Affected>; 2] {
         LocalChange::SetAttr { inode, .. } => [changed(inode), None],
         LocalChange::Remove { parent, .. } => [changed(parent), None],
         LocalChange::Rename { rename, .. } => [changed(&rename.parent), changed(&rename.new_parent)],
-        LocalChange::Commit(_) | LocalChange::CommitLogged(..) => [None, None],
+        LocalChange::Commit(_) | LocalChange::CommitLogged(..) | LocalChange::CommitGuarded(..) => [None, None],
     }
 }
 

@@ -48,7 +48,8 @@ pub(super) fn commit_within_allowance<V: View>(txn: &mut Txn<'_, V>, commit: &Co
     commit_files(txn, commit, &[], SessionId::LEADER)
 }
 
-fn commit_files<V: View>(
+/// Like [`commit_within_allowance`], with the guards of a session.
+pub(super) fn commit_files<V: View>(
     txn: &mut Txn<'_, V>,
     commit: &Commit,
     guards: &[Option<WriteGuard>],

@@ -95,7 +95,7 @@ pub(super) fn deliver<V: View>(
     delivery: &Delivery,
 ) -> Result<Reply, OpError> {
     let Delivery { directory, changes, last } = delivery;
-    names::directory(txn, *directory)?;
+    let is_revoked = names::directory(txn, *directory)?.flags & DELEGATED == 0;
     let mut delegation =
         load(txn, *directory)?.filter(|delegation| delegation.holder == session).ok_or(Errno::ESTALE)?;
     if changes.len() > CHANGES_PER_DELIVERY_MAX || !changes.iter().all(|delivered| is_within(*directory, delivered)) {
@@ -110,7 +110,7 @@ pub(super) fn deliver<V: View>(
     let mut replies = Vec::with_capacity(changes.len());
     for Delivered { time, change } in changes {
         txn.set_now((*time).min(now));
-        let done = execute(txn, (&mut delegation, &mut paid), change);
+        let done = execute(txn, (&mut delegation, &mut paid), change, is_revoked);
         txn.set_now(now);
         replies.push(match done {
             Ok(reply) => reply,
@@ -141,7 +141,9 @@ fn parts(changes: &[Delivered], mut paid: Reservation) -> impl Iterator<Item = P
         LocalChange::Create { create, inode } => {
             Some(Part::Create { parent: create.parent, inode: *inode, payer: paid.take() })
         }
-        LocalChange::Commit(commit) | LocalChange::CommitLogged(commit, _) => Some(Part::Commit(commit)),
+        LocalChange::Commit(commit) | LocalChange::CommitLogged(commit, _) | LocalChange::CommitGuarded(commit, ..) => {
+            Some(Part::Commit(commit))
+        }
         LocalChange::SetAttr { .. } | LocalChange::Remove { .. } | LocalChange::Rename { .. } => None,
     })
 }
@@ -159,7 +161,7 @@ fn is_within(directory: InodeId, delivered: &Delivered) -> bool {
         LocalChange::Rename { rename, inode } => {
             [rename.parent, rename.new_parent, *inode].iter().all(|other| other.slot() == slot)
         }
-        LocalChange::Commit(commit) | LocalChange::CommitLogged(commit, _) => {
+        LocalChange::Commit(commit) | LocalChange::CommitLogged(commit, _) | LocalChange::CommitGuarded(commit, ..) => {
             commit.files.iter().all(|file| file.inode.slot() == slot)
         }
     }
@@ -176,7 +178,10 @@ fn is_locked<V: View>(txn: &Txn<'_, V>, delivered: &Delivered) -> bool {
         LocalChange::Rename { rename: Rename { parent, name, new_parent, new_name, .. }, inode } => {
             locked(*parent, name) || locked(*new_parent, new_name) || is_held(*inode)
         }
-        LocalChange::SetAttr { .. } | LocalChange::Commit(_) | LocalChange::CommitLogged(..) => false,
+        LocalChange::SetAttr { .. }
+        | LocalChange::Commit(_)
+        | LocalChange::CommitLogged(..)
+        | LocalChange::CommitGuarded(..) => false,
     }
 }
 
@@ -184,12 +189,24 @@ fn execute<V: View>(
     txn: &mut Txn<'_, V>,
     (delegation, paid): (&mut Delegation, &mut Reservation),
     change: &LocalChange,
+    is_revoked: bool,
 ) -> Result<Reply, OpError> {
     match change {
         LocalChange::Create { create, inode } => create_with_reserved_id(txn, delegation, create, *inode, paid.take()),
         LocalChange::SetAttr { inode, change } => setattr::setattr(txn, *inode, change, None).map(|_| Reply::Done),
         LocalChange::Commit(commit) => commit::commit_within_allowance(txn, commit),
         LocalChange::CommitLogged(files, object) => logged::commit(txn, files, object, commit::commit_within_allowance),
+        LocalChange::CommitGuarded(files, object, guards) => {
+            // Before the revocation no other client could reach the files.
+            let guards = if is_revoked { &guards[..] } else { &[] };
+            let holder = delegation.holder;
+            match object {
+                Some(object) => {
+                    logged::commit(txn, files, object, |txn, files| commit::commit_files(txn, files, guards, holder))
+                }
+                None => commit::commit_files(txn, files, guards, holder),
+            }
+        }
         LocalChange::Remove { parent, name, inode } => match kind_of(txn, *parent, name, *inode)? {
             // The directory that holds this delivery's delegation must outlive it.
             FileKind::Directory if load(txn, *inode)?.is_some() => Err(Errno::EBUSY.into()),

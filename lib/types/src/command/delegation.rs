@@ -7,7 +7,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::attr::Timestamp;
-use crate::command::{AttrChange, Commit, Create, LoggedObject, Rename};
+use crate::command::{AttrChange, Commit, Create, LoggedObject, Rename, WriteGuard};
 use crate::ids::InodeId;
 use crate::level::FeatureLevel;
 use crate::name::FileName;
@@ -52,6 +52,8 @@ pub enum LocalChange {
     Rename { rename: Rename, inode: InodeId },
     /// See [`crate::Command::CommitLogged`].
     CommitLogged(Commit, LoggedObject),
+    /// See [`crate::Command::CommitGuarded`]. The guards count once the delegation is revoked.
+    CommitGuarded(Commit, Option<LoggedObject>, Vec<Option<WriteGuard>>),
 }
 
 impl LocalChange {
@@ -61,13 +63,16 @@ impl LocalChange {
             LocalChange::Create { .. } | LocalChange::SetAttr { .. } | LocalChange::Commit(_) => FeatureLevel::FIRST,
             LocalChange::Remove { .. } | LocalChange::Rename { .. } => FeatureLevel::ADOPTION,
             LocalChange::CommitLogged(..) => FeatureLevel::LOGGED_SEGMENTS,
+            LocalChange::CommitGuarded(..) => FeatureLevel::WRITE_LEASES,
         }
     }
 
-    /// The commit, if the change is one of either kind.
+    /// The commit, if the change is one of any kind.
     pub fn commit(&self) -> Option<&Commit> {
         match self {
-            LocalChange::Commit(commit) | LocalChange::CommitLogged(commit, _) => Some(commit),
+            LocalChange::Commit(commit)
+            | LocalChange::CommitLogged(commit, _)
+            | LocalChange::CommitGuarded(commit, ..) => Some(commit),
             LocalChange::Create { .. } | LocalChange::SetAttr { .. } => None,
             LocalChange::Remove { .. } | LocalChange::Rename { .. } => None,
         }

@@ -46,6 +46,10 @@ impl Delivered {
             LocalChange::SetAttr { .. } => 0,
             LocalChange::Commit(files) => commit(files),
             LocalChange::CommitLogged(files, object) => commit(files) + bytes(&object.0),
+            LocalChange::CommitGuarded(files, object, guards) => {
+                let object = object.as_ref().map_or(0, |object| bytes(&object.0));
+                commit(files) + object + NUMBER_BYTES * (1 + 2 * guards.len())
+            }
             LocalChange::Remove { name, .. } => name.as_bytes().len(),
             LocalChange::Rename { rename, .. } => rename.name.as_bytes().len() + rename.new_name.as_bytes().len(),
         };

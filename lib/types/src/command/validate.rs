@@ -60,8 +60,11 @@ fn delivery(delivery: &Delivery, session: SessionId) -> Result<(), Errno> {
     delivery.changes.iter().try_for_each(|delivered| match &delivered.change {
         LocalChange::Create { create: new, .. } => create(new),
         LocalChange::SetAttr { change, .. } => attr_change(change),
-        LocalChange::Commit(files) => commit(files, session),
-        LocalChange::CommitLogged(files, object) => object.segment_in(files).and_then(|_| commit(files, session)),
+        LocalChange::CommitGuarded(files, _, guards) if guards.len() != files.files.len() => Err(Errno::EINVAL),
+        LocalChange::Commit(files) | LocalChange::CommitGuarded(files, None, _) => commit(files, session),
+        LocalChange::CommitLogged(files, object) | LocalChange::CommitGuarded(files, Some(object), _) => {
+            object.segment_in(files).and_then(|_| commit(files, session))
+        }
         LocalChange::Remove { .. } | LocalChange::Rename { .. } => Ok(()),
     })
 }

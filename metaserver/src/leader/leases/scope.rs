@@ -204,7 +204,9 @@ fn delivered(changes: &[Delivered]) -> Touched {
             LocalChange::SetAttr { inode, .. } => touched.files.push(*inode),
             LocalChange::Remove { parent, inode, .. } => touched.directories.extend([*parent, *inode]),
             LocalChange::Rename { rename, .. } => touched.directories.extend([rename.parent, rename.new_parent]),
-            LocalChange::Commit(commit) | LocalChange::CommitLogged(commit, _) => {
+            LocalChange::Commit(commit)
+            | LocalChange::CommitLogged(commit, _)
+            | LocalChange::CommitGuarded(commit, ..) => {
                 touched.files.extend(commit.files.iter().map(|file| file.inode))
             }
         }

@@ -30,6 +30,7 @@ fn as_command(change: &LocalChange) -> Command {
         LocalChange::Create { create, .. } => Command::Create(create),
         LocalChange::Commit(commit) => Command::Commit(commit),
         LocalChange::CommitLogged(commit, object) => Command::CommitLogged(commit, object),
+        LocalChange::CommitGuarded(commit, object, guards) => Command::CommitGuarded(commit, object, guards),
         LocalChange::Remove { parent, name, inode } => Command::Unlink { parent, name, unheld: Some(inode) },
         LocalChange::Rename { rename, .. } => Command::Rename(rename),
         LocalChange::SetAttr { inode, change } => Command::SetAttr { inode, change, size: None },
@@ -166,7 +167,9 @@ impl Run {
     fn may_exceed_quota(&self, change: &LocalChange) -> bool {
         let (payer, target) = match change {
             LocalChange::Create { create, .. } => (self.delegations[&create.parent].payer, create.parent),
-            LocalChange::Commit(commit) | LocalChange::CommitLogged(commit, _) => (None, commit.files[0].inode),
+            LocalChange::Commit(commit)
+            | LocalChange::CommitLogged(commit, _)
+            | LocalChange::CommitGuarded(commit, ..) => (None, commit.files[0].inode),
             LocalChange::Rename { rename, inode } if self.once_linked.contains(inode) => (None, rename.parent),
             _ => return false,
         };
