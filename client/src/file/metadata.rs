@@ -45,7 +45,7 @@ pub(crate) trait Metadata: SegmentMetadata {
     /// A page of a file's content map, with the attributes of the same moment.
     fn content(&self, inode: InodeId, offset: u64) -> BoxFuture<'_, Result<Content, FsError>>;
     /// The first page for an open, if a lease covers one that was fetched earlier.
-    fn cached_content(&self, _inode: InodeId) -> BoxFuture<'_, Result<Option<Content>, FsError>> {
+    fn cached_content(&self, _inode: InodeId, _is_writer: bool) -> BoxFuture<'_, Result<Option<Content>, FsError>> {
         Box::pin(async { Ok(None) })
     }
     /// Whether the shards grant write leases. The next four calls are made only then.

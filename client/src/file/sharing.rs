@@ -111,7 +111,7 @@ impl Files {
         let takes_lease = mode.write && metadata.has_write_leases();
         let takes_read_lease =
             view == OpenView::Leased && mode.read && metadata.has_write_leases() && !is_snapshot_inode(inode);
-        let page = match metadata.cached_content(inode).await? {
+        let page = match metadata.cached_content(inode, mode.write).await? {
             None if !takes_lease && !takes_read_lease => Some(metadata.content(inode, 0).await?),
             page => page,
         };

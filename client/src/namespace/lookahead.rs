@@ -37,6 +37,9 @@ const IDLE_TIME_MAX: Duration = Duration::from_secs(10);
 /// The inodes that are remembered to have no extended attributes.
 const PLAIN_MAX: usize = 4096;
 
+/// A pass with fewer entries saves too few requests to be repeated.
+const REPEATED_ENTRIES_MIN: usize = 16;
+
 /// How many entries one look pays for, and the smallest and largest page.
 struct Prices {
     per_look: usize,
@@ -67,7 +70,13 @@ struct Followed {
     used: Instant,
     bytes: usize,
     attributes: Sweep<FileName, (Attr, bool)>,
-    contents: Sweep<InodeId, Content>,
+    contents: Sweep<InodeId, ContentAhead>,
+}
+
+struct ContentAhead {
+    content: Content,
+    /// The kernel asks for a file's capabilities before it truncates or writes it.
+    is_plain: bool,
 }
 
 /// One pass over a directory in name order.
@@ -77,11 +86,14 @@ struct Sweep<K, V> {
     after: Option<FileName>,
     /// A page is being fetched, or there is none left.
     is_paused: bool,
+    has_ended: bool,
+    /// The entries of this pass that writers have used.
+    written: usize,
 }
 
 impl<K, V> Sweep<K, V> {
     fn new() -> Sweep<K, V> {
-        Sweep { entries: HashMap::new(), credit: 0, after: None, is_paused: false }
+        Sweep { entries: HashMap::new(), credit: 0, after: None, is_paused: false, has_ended: false, written: 0 }
     }
 
     /// The request for the next page, if the credit pays for one.
@@ -92,6 +104,13 @@ impl<K, V> Sweep<K, V> {
         let limit = self.credit.min(prices.page.1);
         (self.credit, self.is_paused) = (self.credit - limit, true);
         Some(ReadDir { after: self.after.clone(), plus, limit: limit as u32 })
+    }
+
+    /// A writer keeps no content maps. So if it has used most of a pass, it gets another one.
+    fn repeat_for_writer(&mut self) {
+        if self.has_ended && self.written >= self.entries.len().max(REPEATED_ENTRIES_MIN) {
+            *self = Sweep { entries: std::mem::take(&mut self.entries), credit: self.credit, ..Sweep::new() };
+        }
     }
 
     fn earn(&mut self, prices: &Prices) {
@@ -247,16 +266,24 @@ impl Namespace {
 
     /// Records an open, and returns the file's content map if it was fetched ahead or is in the
     /// next page.
-    pub(super) async fn content_ahead(&self, inode: InodeId) -> Option<Content> {
+    pub(super) async fn content_ahead(&self, inode: InodeId, is_writer: bool) -> Option<Content> {
         let parent = self.hints().parent(inode).filter(|parent| self.is_leased(*parent))?;
         self.lookahead().follow(parent, |followed| followed.contents.earn(&CONTENTS));
         let take = |followed: &mut Followed| {
-            followed.contents.entries.remove(&inode).inspect(|(content, _)| followed.bytes -= bytes_of(content))
+            let (ahead, validity) = followed.contents.entries.remove(&inode)?;
+            followed.bytes -= bytes_of(&ahead.content);
+            followed.contents.written += usize::from(is_writer);
+            Some((ahead, validity))
         };
-        let (content, validity) = match self.lookahead().with(parent, take) {
+        let (ContentAhead { content, is_plain }, validity) = match self.lookahead().with(parent, take) {
             Some(entry) => entry,
             None => {
-                let page = self.lookahead().with(parent, |followed| followed.contents.next_page(&CONTENTS, false))?;
+                let page = self.lookahead().with(parent, |followed| {
+                    if is_writer {
+                        followed.contents.repeat_for_writer();
+                    }
+                    followed.contents.next_page(&CONTENTS, false)
+                })?;
                 Box::pin(self.fetch_contents(parent, page)).await.ok()?;
                 let Some(entry) = self.lookahead().with(parent, take) else { return self.kept_content(inode) };
                 entry
@@ -264,6 +291,9 @@ impl Namespace {
         };
         if !self.is_valid(inode, validity) {
             return None;
+        }
+        if is_plain && is_writer {
+            self.lookahead().plain.insert(inode, validity);
         }
         self.note_seen(inode, validity);
         self.keep_content(&content, RequestStart { since: validity.since, mark: validity.mark });
@@ -293,11 +323,13 @@ impl Namespace {
                 };
                 let validity = Validity { parent, since, mark, name: self.changes().name(parent, name) };
                 followed.bytes += bytes_of(&content);
-                if let Some((old, _)) = followed.contents.entries.insert(content.attr.inode, (content, validity)) {
-                    followed.bytes -= bytes_of(&old);
+                let ahead = ContentAhead { content, is_plain: found.is_plain };
+                if let Some((old, _)) = followed.contents.entries.insert(found.attr.inode, (ahead, validity)) {
+                    followed.bytes -= bytes_of(&old.content);
                 }
             }
             (followed.contents.after, followed.contents.is_paused) = (after, page.end);
+            followed.contents.has_ended = page.end;
             Some(())
         });
         Ok(())

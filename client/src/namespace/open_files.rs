@@ -61,7 +61,7 @@ impl Metadata for Namespace {
         })
     }
 
-    fn cached_content(&self, inode: InodeId) -> BoxFuture<'_, Result<Option<Content>, FsError>> {
+    fn cached_content(&self, inode: InodeId, is_writer: bool) -> BoxFuture<'_, Result<Option<Content>, FsError>> {
         Box::pin(async move {
             if let Some(content) = self.kept_content(inode) {
                 return Ok(Some(content));
@@ -71,7 +71,7 @@ impl Metadata for Namespace {
             {
                 return Ok(Some(content));
             }
-            Ok(self.content_ahead(inode).await)
+            Ok(self.content_ahead(inode, is_writer).await)
         })
     }
 

@@ -202,6 +202,21 @@ def test_file_of_one_mount_costs_no_request_for_its_lease(mounts, nodes):
     assert requests_for(update) < 3.2
 
 
+def test_rewriting_all_files_of_a_directory_costs_little_more_than_their_commits(mounts, nodes):
+    paths = [nodes[0] / f"file-{number:03}" for number in range(300)]
+    os.listdir(nodes[1])
+    requests = []
+    for text in "abcd":
+        before = metadata_requests(mounts[0])
+        for path in paths:
+            file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
+            os.write(file, text.encode())
+            os.close(file)
+        requests.append(metadata_requests(mounts[0]) - before)
+    assert sum(requests[1:]) < 1.5 * 3 * len(paths), requests
+    assert {(nodes[1] / path.name).read_text() for path in paths} == {"d"}
+
+
 @pytest.mark.parametrize("changer", [0, 1])
 def test_fstat_of_a_reopened_file_shows_each_change(nodes, changer):
     os.listdir(nodes[1])
