@@ -142,6 +142,30 @@ def test_second_mount_cannot_open_a_database_that_the_first_has_written(nodes):
         file.close()
 
 
+def test_reader_on_a_second_mount_loses_its_cached_pages_after_a_commit(nodes):
+    (nodes[0] / "data.mdb").write_bytes(b"old")
+    files = open_database(nodes[0]) + open_database(nodes[1])
+    with (
+        (nodes[1] / "data.mdb").open("rb") as data,
+        mmap.mmap(data.fileno(), 0, access=mmap.ACCESS_READ) as pages,
+        open(os.memfd_create("sink"), "wb", buffering=0) as sink,
+    ):
+
+        def copy_pages(seconds):
+            # A system call gets EFAULT where the program itself would get SIGBUS.
+            for _ in range(10 * seconds):
+                sink.write(pages)
+                time.sleep(0.1)
+
+        copy_pages(2)
+        files[1].write(b"new")
+        os.fsync(files[1].fileno())
+        with pytest.raises(OSError, match=os.strerror(errno.EFAULT)):
+            copy_pages(30)
+    for file in files:
+        file.close()
+
+
 def test_second_mount_sees_the_lock_file_that_the_first_has_set_up(nodes):
     with (nodes[0] / "lock.mdb").open("w+b") as lock:
         fcntl.lockf(lock, fcntl.LOCK_EX, 1)

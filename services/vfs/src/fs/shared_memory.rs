@@ -4,14 +4,20 @@
 //! transactions without an error. Both hold a shared lock on one byte of that file while they use
 //! it. Invariant: the first mount with that lock is not refused while it has the lock.
 
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
 use dashmap::DashMap;
-use pando_client::HandleId;
 use pando_client::mount_state::{MountState, Saved, StateKind, StateRecord};
+use pando_client::{HandleId, OpenMode};
 use pando_types::file_lock::{Flavour, Lock};
-use pando_types::{Errno, FileName, FsError, InodeId, SessionId};
+use pando_types::{Errno, FileName, FileRange, FsError, InodeId, SessionId};
 use serde::{Deserialize, Serialize};
 
-use super::KernelRequest;
+use super::request::KernelRequestHeader;
+use super::{KernelRequest, Vfs};
 
 /// The byte of `NAME-shm` that each connection of SQLite locks.
 const SQLITE_BYTE: u64 = 128;
@@ -20,10 +26,15 @@ const LMDB_BYTE: u64 = 0;
 /// With that lock, a process gets one at this offset plus the version at which its mount has opened
 /// the database. LMDB's other locks are at process ids, far below.
 const VERSION_LOCKS_START: u64 = 1 << 62;
+/// How often a second mount looks for a commit. That needs no request while a lease lasts.
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The LMDB databases that programs on this mount have open, by their data files.
 #[derive(Default)]
-pub(super) struct OpenDatabases(DashMap<InodeId, (OpenDatabase, StateRecord)>);
+pub(super) struct OpenDatabases {
+    open: DashMap<InodeId, (OpenDatabase, StateRecord)>,
+    is_watched: AtomicBool,
+}
 
 #[derive(Clone, Serialize, Deserialize)]
 struct OpenDatabase {
@@ -42,9 +53,49 @@ impl Saved for OpenDatabase {
 impl OpenDatabases {
     pub(super) fn inherit(&self, state: &MountState) -> Result<(), FsError> {
         for (database, record) in state.inherit::<OpenDatabase>()? {
-            self.0.insert(database.data_file, (database, record));
+            self.open.insert(database.data_file, (database, record));
         }
         Ok(())
+    }
+}
+
+impl Vfs {
+    /// Starts [`watch_databases`] once there is a database.
+    pub(super) fn start_watching_databases(self: &Arc<Self>) {
+        if !self.databases.open.is_empty() && !self.databases.is_watched.swap(true, Ordering::AcqRel) {
+            self.client.workers().spawn("database-watch", watch_databases(Arc::downgrade(self)));
+        }
+    }
+}
+
+/// A reader whose pages are all cached makes no request, and would miss every commit unawares. So
+/// the pages of a changed database are dropped, and its next read is refused.
+async fn watch_databases(fs: Weak<Vfs>) {
+    let mut handles = BTreeMap::new();
+    loop {
+        tokio::time::sleep(WATCH_INTERVAL).await;
+        let Some(fs) = fs.upgrade() else { return };
+        let request = fs.request(KernelRequestHeader::default());
+        let mut databases = Vec::from_iter(fs.databases.open.iter().map(|entry| entry.0.clone()));
+        databases.retain(|database| database.other_host.is_some() && request.is_in_use(database));
+        let mut unneeded = std::mem::take(&mut handles);
+        for OpenDatabase { data_file, version, .. } in databases {
+            let mode = OpenMode { read: true, direct: true, ..OpenMode::default() };
+            let handle = match unneeded.remove(&data_file) {
+                Some(handle) => Ok(handle),
+                None => fs.client.open_unnoted(data_file, mode).await.map(|opened| opened.handle),
+            };
+            // The next round tries again.
+            let Ok(handle) = handle else { continue };
+            handles.insert(data_file, handle);
+            request.refresh(data_file, handle.0, FileRange::ALL).await.ok();
+            if fs.client.handle_attr(handle).is_ok_and(|attr| attr.version != version) {
+                fs.kernel_cache.drop_pages(data_file, 0).await;
+            }
+        }
+        for handle in unneeded.into_values() {
+            fs.client.release(handle).await;
+        }
     }
 }
 
@@ -110,7 +161,7 @@ impl KernelRequest {
                 "another mount has this LMDB database open; it works here only unchanged"
             );
         }
-        let databases = &self.fs.databases.0;
+        let databases = &self.fs.databases.open;
         databases.retain(|_, (database, _)| self.is_in_use(database));
         // The programs that have lost their locks still rely on the version of their open.
         if !self.client.locks().has_lost(lock_file) || !databases.contains_key(&data.inode) {
@@ -118,6 +169,7 @@ impl KernelRequest {
             let record = self.client.mount_state().add(|| database.clone());
             databases.insert(data.inode, (database, record));
         }
+        self.fs.start_watching_databases();
         Ok(())
     }
 
@@ -128,7 +180,7 @@ impl KernelRequest {
         if taken.exclusive || !is_on_byte(&taken, LMDB_BYTE) {
             return Ok(None);
         }
-        let found = self.fs.databases.0.iter().find(|open| open.0.lock_file == lock_file).map(|open| open.0.clone());
+        let found = self.fs.databases.open.iter().find(|open| open.0.lock_file == lock_file).map(|open| open.0.clone());
         let Some(database) = found else { return Ok(None) };
         let byte = VERSION_LOCKS_START + database.version;
         let earlier = Lock { start: VERSION_LOCKS_START - 1, end: byte - 1, ..taken };
@@ -141,7 +193,7 @@ impl KernelRequest {
     /// Forgets the last use of a database, once a program has the database to itself.
     pub(super) fn note_lmdb_owner(&self, lock_file: InodeId, taken: &Lock) {
         if taken.exclusive && is_on_byte(taken, LMDB_BYTE) && !self.client.locks().has_lost(lock_file) {
-            self.fs.databases.0.retain(|_, (database, _)| database.lock_file != lock_file);
+            self.fs.databases.open.retain(|_, (database, _)| database.lock_file != lock_file);
         }
     }
 
@@ -151,7 +203,7 @@ impl KernelRequest {
 
     /// The database of a data file, if another mount may write it.
     fn foreign_database(&self, data_file: InodeId) -> Option<OpenDatabase> {
-        let database = self.fs.databases.0.get(&data_file)?.0.clone();
+        let database = self.fs.databases.open.get(&data_file)?.0.clone();
         let locks = self.client.locks();
         let is_second = database.other_host.is_some() && locks.has_any(database.lock_file);
         (is_second || locks.has_lost(database.lock_file)).then_some(database)

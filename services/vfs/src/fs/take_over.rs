@@ -82,6 +82,7 @@ impl Vfs {
             self.restore_handle(saved, record);
         }
 
+        self.start_watching_databases();
         let fs = self.clone();
         self.client.workers().spawn("inherited-pages", async move { fs.drop_mapped_pages().await });
         let fs = Arc::downgrade(self);
