@@ -125,7 +125,12 @@ impl Client {
         self.shared.files.has_mapped_pages(handle)
     }
 
-    /// Whether those pages lack a change of another client. The caller then drops them.
+    /// Call it when `fsync` has left no page that lacks a change of another client.
+    pub fn note_pages_synced(&self, handle: HandleId) {
+        self.shared.files.note_pages_synced(handle);
+    }
+
+    /// Whether mapped pages lack a change of another client. The caller then drops them.
     pub fn take_unshown_change(&self, handle: HandleId) -> bool {
         self.shared.files.take_unshown_change(handle)
     }

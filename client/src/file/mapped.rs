@@ -4,6 +4,7 @@
 //! Invariant: a page that is written back changes only the bytes that a program has changed in it.
 //! If those are not known, the write fails.
 
+mod late_stores;
 mod pins;
 pub(super) mod unwanted;
 
@@ -28,6 +29,9 @@ use crate::file::state::page_bases::PageBase;
 /// How long a closing client waits for the pages that are being written.
 const STOP_TIME_MAX: Duration = Duration::from_secs(1);
 
+const UNKNOWN_BASE: &str = "another client has changed a mapped file, and the earlier content of a page is gone";
+const LATE_STORE: &str = "another client has changed the same bytes while this one was cut off; that change stays";
+
 /// A range that no other client changes between its read and its write.
 struct LeasedPages<'a> {
     _merging: RwLockReadGuard<'a, ()>,
@@ -45,10 +49,6 @@ fn dropped_pages() -> FsError {
     FsError::unavailable("pages of a mapped file were still waiting for the metadata servers")
 }
 
-fn unknown_base() -> FsError {
-    FsError::unavailable("another client has changed a mapped file, and the earlier content of a page is gone")
-}
-
 /// Whether bytes may lie in the inode or in the log, where no pin keeps them.
 fn is_fleeting((range, base): &(FileRange, PageBase)) -> bool {
     match base {
@@ -57,13 +57,16 @@ fn is_fleeting((range, base): &(FileRange, PageBase)) -> bool {
     }
 }
 
-/// Takes from `page` the bytes that differ from `base`.
-fn apply_changes(current: &mut [u8], page: &[u8], base: impl Iterator<Item = u8>) {
+/// Takes from `page` the bytes that differ from `base`. Returns whether that undoes another change.
+fn apply_changes(current: &mut [u8], page: &[u8], base: impl Iterator<Item = u8>) -> bool {
+    let mut has_conflict = false;
     for ((current, byte), base) in current.iter_mut().zip(page).zip(base) {
         if *byte != base {
+            has_conflict |= *current != base && *current != *byte;
             *current = *byte;
         }
     }
+    has_conflict
 }
 
 fn add_differences(found: &mut RangeSet, offset: u64, old: &[u8], new: &[u8]) {
@@ -236,6 +239,7 @@ impl Files {
         let bases = file.query(|state| state.page_bases(range));
         let within = |part: FileRange| (part.offset - range.offset) as usize..(part.end() - range.offset) as usize;
         let mut unexplained = RangeSet::default();
+        let mut has_conflict = false;
         let mut at = range.offset;
         for (part, base) in bases.into_iter().chain([(FileRange::between(range.end(), range.end()), PageBase::Zeros)]) {
             let unknown = within(FileRange::between(at, part.offset));
@@ -244,24 +248,37 @@ impl Files {
             let current = &mut merged[within(part)];
             let page = &pages[within(part)];
             match base {
-                PageBase::Zeros => apply_changes(current, page, std::iter::repeat(0)),
+                PageBase::Zeros => has_conflict |= apply_changes(current, page, std::iter::repeat(0)),
                 PageBase::Current => current.copy_from_slice(page),
                 PageBase::Copied(copy) => {
-                    apply_changes(current, page, copy.bytes[(part.offset - copy.offset) as usize..].iter().copied());
+                    let base = &copy.bytes[(part.offset - copy.offset) as usize..];
+                    has_conflict |= apply_changes(current, page, base.iter().copied());
                 }
                 PageBase::Stored(extent) => {
                     let segment_offset = extent.segment_offset.wrapping_add(part.offset.wrapping_sub(extent.offset));
                     let stored = Extent { offset: part.offset, length: part.length, segment_offset, ..extent };
-                    let base = self.fetch_extent(file, stored).await?.ok_or_else(unknown_base)?;
-                    apply_changes(current, page, base.iter().copied());
+                    let base =
+                        self.fetch_extent(file, stored).await?.ok_or_else(|| self.refuse_pages(file, UNKNOWN_BASE))?;
+                    has_conflict |= apply_changes(current, page, base.iter().copied());
                 }
             }
             at = part.end();
         }
         if !unexplained.is_empty() && !self.are_own_stores(file, range, unexplained).await? {
-            return Err(unknown_base());
+            return Err(self.refuse_pages(file, UNKNOWN_BASE));
+        }
+        if self.may_have_late_stores(file) {
+            let bytes_in_file = file.query(FileState::size).saturating_sub(range.offset);
+            if has_conflict || changed_span(&current, &merged).end as u64 > bytes_in_file {
+                return Err(self.refuse_pages(file, LATE_STORE));
+            }
         }
         Ok(PageMerge { current, merged })
+    }
+
+    fn refuse_pages(&self, file: &OpenFile, reason: &str) -> FsError {
+        tracing::error!(file = self.metadata.path(file.inode), reason, "pages of a mapping are not saved");
+        FsError::unavailable(reason)
     }
 
     /// Whether no other client has written the bytes in which pages without a base differ.

@@ -5,9 +5,9 @@
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use pando_metaclient::Moment;
 use pando_metaclient::meta::SharedAnswer;
 use pando_metaclient::sent_commit::{CommitId, SentCommit};
+use pando_metaclient::{BootInstant, Moment};
 use pando_types::command::{Commit, DamageChange, LoggedObject, WriteGuard};
 use pando_types::request::{
     BandwidthGrant, CheckUnchanged, Content, LoggedBytes, PinSegments, ReturnWrites, ShareFile, TakeBandwidth,
@@ -66,6 +66,10 @@ pub(crate) trait Metadata: SegmentMetadata {
     }
     /// Whether the inode's shard has answered a recent poll.
     fn is_confirmed(&self, _inode: InodeId) -> bool {
+        unreachable!("there are no write leases")
+    }
+    /// See [`pando_metaclient::Meta::was_cut_off`].
+    fn was_cut_off(&self, _inode: InodeId, _since: BootInstant) -> bool {
         unreachable!("there are no write leases")
     }
     /// See [`pando_metaclient::Meta::is_given_up`].

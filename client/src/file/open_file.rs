@@ -5,8 +5,8 @@
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use pando_metaclient::Moment;
 use pando_metaclient::mount_state::{MountState, Saved, StateKind, StateRecord};
+use pando_metaclient::{BootInstant, Moment};
 use pando_types::InodeId;
 use pando_types::request::Content;
 use parking_lot::{Mutex, MutexGuard};
@@ -38,6 +38,8 @@ pub(crate) struct OpenFile {
     pub(crate) pinned: OnceLock<Arc<tokio::sync::Mutex<PinnedSegments>>>,
     /// The leader may not know those pins.
     pub(crate) has_lost_pins: AtomicBool,
+    /// No store into a mapping has waited through another client's change in an earlier silence.
+    pub(crate) stores_checked: Mutex<Option<BootInstant>>,
     /// The file has had all writes of other clients at some time after this moment.
     refreshed: Mutex<Moment>,
     pub(crate) streams: Mutex<ReadStreams>,
@@ -120,6 +122,7 @@ impl OpenFile {
             lease_requests: AtomicUsize::new(0),
             pinned: OnceLock::new(),
             has_lost_pins: AtomicBool::new(false),
+            stores_checked: Mutex::default(),
             refreshed: Mutex::default(),
             streams: Mutex::default(),
             local: Mutex::default(),

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use pando_metaclient::Moment;
 use pando_metaclient::meta::SharedAnswer;
 use pando_metaclient::sent_commit::{CommitId, SentCommit};
+use pando_metaclient::{BootInstant, Moment};
 use pando_tasks::Supervisor;
 use pando_types::command::DamageChange;
 use pando_types::request::{
@@ -99,6 +99,10 @@ impl Metadata for Namespace {
 
     fn return_writes(&self, answer: ReturnWrites) -> BoxFuture<'_, Result<(), FsError>> {
         Box::pin(self.meta.return_writes(answer))
+    }
+
+    fn was_cut_off(&self, inode: InodeId, since: BootInstant) -> bool {
+        self.meta.was_cut_off(inode, since)
     }
 
     fn is_confirmed(&self, inode: InodeId) -> bool {

@@ -56,6 +56,7 @@ pub struct HeldLeases {
     swept: Mutex<Option<Instant>>,
     /// For each shard, when the last answered poll was sent.
     confirmed: DashMap<ShardId, BootInstant, RandomState>,
+    contacts: DashMap<ShardId, ShardContact, RandomState>,
     enabled: AtomicBool,
     attachments: DashMap<ShardId, Attachment>,
     pub(crate) holdings: Mutex<OwnHoldings>,
@@ -68,6 +69,12 @@ pub(crate) enum Attachment {
     Confirmed,
     /// A read has missed it, and reads wait for it until this time.
     Awaited(Instant),
+}
+
+struct ShardContact {
+    /// When the last answered poll was sent. A new attachment keeps it.
+    polled: BootInstant,
+    silence_ended: Option<BootInstant>,
 }
 
 struct HeldLease {
@@ -193,7 +200,17 @@ impl HeldLeases {
 
     /// Records that a shard answered a poll sent at `sent`, so its leases are still valid.
     pub(crate) fn confirm(&self, shard: ShardId, sent: BootInstant) {
+        let mut contact = self.contacts.entry(shard).or_insert(ShardContact { polled: sent, silence_ended: None });
+        if std::mem::replace(&mut contact.polled, sent).elapsed() >= TTL {
+            contact.silence_ended = Some(BootInstant::now());
+        }
         self.confirmed.insert(shard, sent);
+    }
+
+    /// Whether a shard may have gone on without this client at any time after `since`.
+    pub(crate) fn was_cut_off(&self, shard: ShardId, since: BootInstant) -> bool {
+        let contact = self.contacts.get(&shard);
+        contact.is_some_and(|contact| contact.polled.elapsed() >= TTL || contact.silence_ended > Some(since))
     }
 
     /// Removes the leases on directories that other clients may now change.

@@ -83,6 +83,11 @@ impl SimFile<'_> {
         self.call(&format!("write pages at {offset}"), request).await.map(drop)
     }
 
+    /// The end of an `msync`: all further stores come after it.
+    pub fn note_pages_synced(&self) {
+        self.machine.client().note_pages_synced(self.handle);
+    }
+
     /// The size that `fstat` shows.
     pub async fn stat(&self) -> Result<u64, FsError> {
         let inode = self.inode;

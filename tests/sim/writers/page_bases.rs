@@ -111,6 +111,7 @@ async fn just_after_a_commit(job: &Job) {
     assert!(!bases.is_disjoint(&segments_after_gc(job).await), "the committed bases are deleted");
     job.machines[0].link.set(LinkState::Up);
     sleep(Duration::from_secs(10)).await;
+    file.mapper.note_pages_synced();
     file.check(2).await;
 }
 
@@ -152,5 +153,6 @@ pub async fn after_a_failure(job: &Job) {
         job.machines[0].link.set(LinkState::Up);
     };
     futures::join!(other.sync(), repair).0.unwrap();
+    sleep(Duration::from_secs(10)).await;
     file.check(2).await;
 }

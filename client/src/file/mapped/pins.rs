@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use pando_metaclient::BootInstant;
 use pando_types::limits::SEGMENTS_PER_REQUEST_MAX;
 use pando_types::request::PinSegments;
 use pando_types::{FsError, SegmentId};
@@ -27,6 +28,7 @@ impl Files {
     /// Keeps the pins of a file up to date until it is closed.
     pub(super) fn start_pinning(self: &Arc<Self>, file: &Arc<OpenFile>) {
         file.pinned.get_or_init(|| {
+            *file.stores_checked.lock() = Some(BootInstant::now());
             let holder = self.last_handle.fetch_add(1, Ordering::Relaxed) + 1;
             let pinned = Arc::new(Mutex::new(PinnedSegments::new(file.inode, holder)));
             let work = follow_bases(Arc::downgrade(self), Arc::downgrade(file), pinned.clone());
@@ -79,6 +81,7 @@ impl Files {
             self.workers.spawn("segment-pins", async move {
                 files.update_pins(&file).await;
                 drop(running);
+                files.check_late_stores(&file).await;
             });
         }
     }
@@ -111,5 +114,6 @@ async fn follow_bases(files: Weak<Files>, file: Weak<OpenFile>, pinned: Arc<Mute
             return files.unpin(&mut *pinned.lock().await, &BTreeSet::new()).await;
         };
         files.update_pins(&file).await;
+        files.check_late_stores(&file).await;
     }
 }

@@ -9,6 +9,7 @@ use pando_types::request::{
 use pando_types::{Attr, Command, Errno, FsError, InodeId, SegmentId};
 
 use super::Meta;
+use crate::boot_clock::BootInstant;
 use crate::calls::Calls;
 use crate::leases::Moment;
 use crate::sent_commit::SEGMENTS_ENDED;
@@ -32,6 +33,11 @@ impl Meta {
     /// Whether the shard of an inode has answered a recent poll.
     pub fn is_confirmed(&self, inode: InodeId) -> bool {
         self.leases().is_confirmed(self.shard(inode))
+    }
+
+    /// Whether the inode's shard may have gone on without this client at any time after `since`.
+    pub fn was_cut_off(&self, inode: InodeId, since: BootInstant) -> bool {
+        self.leases().was_cut_off(self.shard(inode), since)
     }
 
     /// Repeats the request until the other clients have answered.

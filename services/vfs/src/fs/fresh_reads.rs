@@ -61,6 +61,7 @@ impl KernelRequest {
             if self.client.take_unshown_change(HandleId(handle)) {
                 self.fs.kernel_cache.drop_pages(inode, 0).await;
             }
+            self.client.note_pages_synced(HandleId(handle));
         }
         Ok(())
     }

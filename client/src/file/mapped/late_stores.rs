@@ -1,0 +1,42 @@
+//! The stores into a mapping that may have waited while this client was frozen or cut off.
+//!
+//! The kernel reports a store only when it writes the page, so its time is unknown.
+//! Invariant: such a store never replaces a byte that another client has changed meanwhile.
+
+use pando_metaclient::BootInstant;
+use pando_types::FileRange;
+use pando_types::request::{FileIntent, ShareFile};
+
+use crate::file::Files;
+use crate::file::handle::HandleId;
+use crate::file::open_file::OpenFile;
+use crate::file::state::FileState;
+
+impl Files {
+    pub(super) fn may_have_late_stores(&self, file: &OpenFile) -> bool {
+        let checked = *file.stores_checked.lock();
+        self.metadata.has_write_leases() && checked.is_some_and(|since| self.metadata.was_cut_off(file.inode, since))
+    }
+
+    /// Forgets a silence if no other client has changed the file.
+    pub(super) async fn check_late_stores(&self, file: &OpenFile) {
+        let is_unchanged = |state: &FileState| state.version_of_pages() == Some(state.version());
+        if !self.may_have_late_stores(file) || !file.query(is_unchanged) {
+            return;
+        }
+        let asked = BootInstant::now();
+        let intent = FileIntent::Read { range: FileRange::ALL, is_writer: true };
+        let Ok(answer) = self.metadata.share(ShareFile::new(file.inode, intent)).await else { return };
+        file.with(|state| state.observe(&answer.access.attr));
+        if file.query(|state| is_unchanged(state) && !state.is_behind()) {
+            *file.stores_checked.lock() = Some(asked);
+        }
+    }
+
+    /// See [`crate::Client::note_pages_synced`].
+    pub(crate) fn note_pages_synced(&self, id: HandleId) {
+        if let Ok(handle) = self.handle(id) {
+            *handle.file.stores_checked.lock() = Some(BootInstant::now());
+        }
+    }
+}
