@@ -7,6 +7,7 @@ mod faults;
 mod file;
 mod job;
 mod journals;
+mod late_changes;
 mod link;
 mod logs;
 mod machine;
@@ -45,6 +46,7 @@ fn scenario(name: &str) -> Scenario {
     match name {
         "outages" | "races" | "publishing_races" | "ordered" | "ranks" | "rendezvous" => outages,
         "row_requests" | "mapped_rows" | "silent_rank" | "own_bases" | "pinned_bases" => outages,
+        "late_delivery" | "late_pages" | "late_claim" => outages,
         "rows" => Scenario { faults: Fault::METADATA_OUTAGES.to_vec(), ..outages },
         "hours" => Scenario { faults: vec![Fault::HoursOfSilence], rounds: 1, ..all },
         "level_3" => Scenario { level: Some(FeatureLevel(3)), ..all },
@@ -83,6 +85,9 @@ pub async fn run_scenario(name: &str, world: Arc<World>) {
             job.unmount().await;
             return job.check_nothing_leaks().await;
         }
+        "late_delivery" => return late_changes::in_a_delegation(&job).await,
+        "late_pages" => return late_changes::in_a_mapping(&job).await,
+        "late_claim" => return late_changes::at_a_new_leader(&job).await,
         "row_requests" => return rows::count_requests(&job).await,
         "mapped_rows" => return rows::sync_mappings_in_outages(&job).await,
         "own_bases" => {
@@ -263,4 +268,19 @@ fn one_seed_gives_one_digest_also_with_real_clients() {
         let run = Run { scenario: scenario.into(), seed: 1 };
         assert_eq!(run.run_in_child(), run.run_in_child());
     }
+}
+
+#[test]
+fn late_delivery_does_not_overwrite_a_newer_write() {
+    run_seeds("writers/late_delivery", 2);
+}
+
+#[test]
+fn mapped_pages_of_a_frozen_machine_do_not_overwrite_a_newer_write() {
+    run_seeds("writers/late_pages", 2);
+}
+
+#[test]
+fn stat_at_a_new_leader_waits_for_the_claims_of_writers() {
+    run_seeds("writers/late_claim", 2);
 }
