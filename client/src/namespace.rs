@@ -555,7 +555,12 @@ impl Namespace {
                         true => delegation.deliver().await,
                         false => delegation.deliver_soon(),
                     }
-                    return Ok(answer.await.unwrap_or_else(|_| Err(FsError::bug("a commit was dropped"))));
+                    return Ok(match answer.await {
+                        // The delegation has ended with its session, but the files are still there.
+                        Ok(Err(error)) if error == FsError::user(Errno::ESTALE) => Err(Errno::EAGAIN.into()),
+                        Ok(committed) => committed,
+                        Err(_) => Err(FsError::bug("a commit was dropped")),
+                    });
                 }
                 Err(commit) => commit,
             },

@@ -446,7 +446,7 @@ impl Files {
             None if is_gone(&error) || error.kind == ErrorKind::Bug => file.with(|state| state.mark_lost()),
             None => {
                 file.with(|state| state.end_commit(FileFate::NotApplied, self.metadata.session()));
-                if needs_ended_session(&error) {
+                if needs_ended_session(&error) || error == FsError::user(Errno::EAGAIN) {
                     return FsError::user(Errno::EAGAIN);
                 }
             }

@@ -349,6 +349,9 @@ impl HeldDelegation {
         if matches!(state.phase, Phase::Adopting | Phase::New | Phase::Returning | Phase::Ended) {
             return Err(commit);
         }
+        if self.meta.session() != Some(self.session) {
+            return Err(commit);
+        }
         // A file that was only renamed or unlinked here may have a name that other clients cache.
         if !commit.inodes().all(|inode| state.tree.has_inode(inode)) {
             return Err(commit);
