@@ -97,6 +97,7 @@ impl Leader {
             let allowed = if self.clients.is_polling(holder, now) { RETURN_TIME_MAX } else { POLL_TTL };
             if !has_session || self.delegation_waits.directories.record(directory, now) > allowed {
                 info!(shard = %replica.shard, %directory, session = %holder, "took back a directory that its client did not give back in time");
+                self.note_revocation(directory);
                 return replica.proposer.propose_own(Command::Revoke { directory, holder }).await.map(|_| ());
             }
             if begun.elapsed() > REQUEST_TIMEOUT {

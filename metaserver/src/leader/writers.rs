@@ -299,6 +299,7 @@ impl Leader {
                 if table.files.get(&inode).is_some_and(|writers| writers.range_count() >= RANGES_PER_FILE_MAX) {
                     return Err(Errno::E2BIG.into());
                 }
+                table.shared.note_writer(inode, Instant::now());
                 let number = table.next_number();
                 grant(&mut table, inode, session, range, number, call.is_clean)
             };
@@ -438,6 +439,11 @@ impl Leader {
 
     pub(super) fn take_write_recalls(&self, session: SessionId) -> Vec<WriteRecall> {
         self.writer_table().take_recalls(session)
+    }
+
+    /// Keeps the evidence with which the holder can still commit bytes that nobody else changes.
+    pub(super) fn note_revocation(&self, directory: InodeId) {
+        self.writer_table().shared.note_revocation(directory, Instant::now());
     }
 
     /// Ends the leases of a client that will commit nothing more.
