@@ -85,8 +85,8 @@ pub async fn run_scenario(name: &str, world: Arc<World>) {
             job.unmount().await;
             return job.check_nothing_leaks().await;
         }
-        "late_delivery" => return late_changes::in_a_delegation(&job).await,
-        "late_pages" => return late_changes::in_a_mapping(&job).await,
+        "late_delivery" => return late_changes::run_deliveries(&job).await,
+        "late_pages" => return late_changes::run_mappings(&job).await,
         "late_claim" => return late_changes::at_a_new_leader(&job).await,
         "row_requests" => return rows::count_requests(&job).await,
         "mapped_rows" => return rows::sync_mappings_in_outages(&job).await,

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use pando_metaclient::BootInstant;
 use pando_types::limits::INLINE_BYTES_MAX;
 use pando_types::request::{CheckUnchanged, LEASED_RANGES_MAX};
 use pando_types::{Extent, FileRange, FsError, RangeSet};
@@ -32,9 +33,11 @@ const STOP_TIME_MAX: Duration = Duration::from_secs(1);
 const UNKNOWN_BASE: &str = "another client has changed a mapped file, and the earlier content of a page is gone";
 const LATE_STORE: &str = "another client has changed the same bytes while this one was cut off; that change stays";
 
-/// A range that no other client changes between its read and its write.
+/// A range that no other client has changed since its read.
 struct LeasedPages<'a> {
     _merging: RwLockReadGuard<'a, ()>,
+    /// The version of the file at which that was last certain.
+    version: u64,
     /// Set if the file may differ from what the kernel was given.
     merge: Option<PageMerge>,
 }
@@ -139,28 +142,41 @@ impl Files {
         offset: u64,
         pages: &[u8],
     ) -> Result<Option<UnwantedPages>, FsError> {
-        let file = self.handle(id)?.file.clone();
+        let handle = self.handle(id)?;
+        let file = handle.file.clone();
         let range = FileRange { offset, length: pages.len() as u64 };
         self.start_pinning(&file);
         let mut is_stopping = self.is_stopping.subscribe();
-        let prepared = tokio::select! {
-            biased;
-            prepared = self.prepare_pages(&file, range, pages) => Some(prepared?),
-            _ = is_stopping.wait_for(|is_stopping| *is_stopping) => None,
+        let mut is_admitted = false;
+        let leased = loop {
+            let prepared = tokio::select! {
+                biased;
+                prepared = self.prepare_pages(&file, range, pages) => Some(prepared?),
+                _ = is_stopping.wait_for(|is_stopping| *is_stopping) => None,
+            };
+            let Some(leased) = prepared else {
+                self.record_unwritten(file.inode, offset..range.end(), None);
+                return Err(dropped_pages());
+            };
+            let (start, data) = match &leased.merge {
+                // The rest of the pages may be another client's, if this one has lost its lease.
+                Some(PageMerge { current, merged }) => {
+                    let changed = changed_span(current, merged);
+                    (offset + changed.start as u64, &merged[changed])
+                }
+                None => (offset, pages),
+            };
+            if data.is_empty() {
+                break leased;
+            }
+            if !std::mem::replace(&mut is_admitted, true) {
+                self.admit_write(id, start, data.len()).await?;
+            }
+            if self.write_merged(&handle, start, data, leased.version).await? {
+                break leased;
+            }
         };
-        let Some(LeasedPages { _merging, merge }) = prepared else {
-            self.record_unwritten(file.inode, offset..range.end(), None);
-            return Err(dropped_pages());
-        };
-        let Some(PageMerge { current, merged }) = merge else {
-            self.write_leased(id, offset, pages).await?;
-            self.copy_if_room(&file, offset, pages);
-            return Ok(None);
-        };
-        // The rest of the pages may be another client's, if this one has lost its lease.
-        let changed = changed_span(&current, &merged);
-        self.write_leased(id, offset + changed.start as u64, &merged[changed]).await?;
-        if merged == pages {
+        if leased.merge.as_ref().is_none_or(|merge| merge.merged == pages) {
             self.copy_if_room(&file, offset, pages);
             return Ok(None);
         }
@@ -186,28 +202,35 @@ impl Files {
         range: FileRange,
         pages: &[u8],
     ) -> Result<LeasedPages<'a>, FsError> {
-        let is_cut_off = || self.waits_for_shard(file) && !self.metadata.is_confirmed(file.inode);
+        let was_cut_off = |since| self.waits_for_shard(file) && self.metadata.was_cut_off(file.inode, since);
+        let is_unconfirmed = || self.waits_for_shard(file) && !self.metadata.is_confirmed(file.inode);
+        // The only writer of a file need not wait for its first poll.
+        let is_cut_off = || was_cut_off(BootInstant::now()) || is_unconfirmed() && file.query(FileState::is_shared);
         loop {
             let merging = file.merging.read().await;
+            let begun = BootInstant::now();
             // Others take the lease of a silent client, and may write their rows of these pages.
-            if file.query(|state| state.is_shared() && state.has_lease(range)) && is_cut_off() {
+            if file.query(|state| state.has_lease(range)) && is_cut_off() {
                 file.with(FileState::lose_lease);
             }
             if file.query(|state| self.lacks_lease(state, range)) {
                 drop(merging);
                 Box::pin(self.acquire_range(file, range)).await?;
-                if is_cut_off() && file.query(FileState::is_shared) {
+                if is_cut_off() {
                     self.pause_for_shard().await?;
                 }
                 continue;
             }
+            let version = file.query(FileState::version);
             if !file.query(FileState::may_have_stale_pages) {
-                return Ok(LeasedPages { _merging: merging, merge: None });
+                return Ok(LeasedPages { _merging: merging, version, merge: None });
             }
-            match Box::pin(self.merge(file, range, pages)).await {
-                Err(error) if is_outage(&error) && is_cut_off() => self.pause_for_shard().await?,
-                Ok(_) if file.query(|state| self.lacks_lease(state, range)) => {}
-                merge => return Ok(LeasedPages { _merging: merging, merge: Some(merge?) }),
+            let merge = Box::pin(self.merge(file, range, pages)).await;
+            let version = file.query(FileState::version);
+            match merge {
+                Err(error) if is_outage(&error) && is_unconfirmed() => self.pause_for_shard().await?,
+                Ok(_) if was_cut_off(begun) || file.query(|state| self.lacks_lease(state, range)) => {}
+                merge => return Ok(LeasedPages { _merging: merging, version, merge: Some(merge?) }),
             }
         }
     }
@@ -268,8 +291,9 @@ impl Files {
             return Err(self.refuse_pages(file, UNKNOWN_BASE));
         }
         if self.may_have_late_stores(file) {
-            let bytes_in_file = file.query(FileState::size).saturating_sub(range.offset);
-            if has_conflict || changed_span(&current, &merged).end as u64 > bytes_in_file {
+            let changed = changed_span(&current, &merged);
+            let stores = FileRange { offset: range.offset + changed.start as u64, length: changed.len() as u64 };
+            if has_conflict || !changed.is_empty() && self.was_truncated(file, stores).await? {
                 return Err(self.refuse_pages(file, LATE_STORE));
             }
         }

@@ -51,6 +51,8 @@ enum StepResult {
     /// Another handle is in the middle of appending.
     OtherAppend,
     NeedsLease(FileIntent),
+    /// A silence has cost the pages their lease, or the file has changed since their merge.
+    NeedsMerge,
 }
 
 /// A part of a write.
@@ -63,13 +65,21 @@ struct WritePart<'a> {
     is_last: bool,
     /// The caller has made sure that no other client has uncommitted changes there.
     is_ordered: bool,
-    /// The kernel drops a page whose write fails, so `msync` reports earlier failures instead.
-    is_page: bool,
+    /// For mapped pages: the version of the file whose other bytes they repeat.
+    page_version: Option<u64>,
 }
 
 impl WritePart<'_> {
     fn whole(offset: u64, data: &[u8], kill_privileges: bool) -> WritePart<'_> {
-        WritePart { offset, data, kill_privileges, is_first: true, is_last: true, is_ordered: false, is_page: false }
+        WritePart {
+            offset,
+            data,
+            kill_privileges,
+            is_first: true,
+            is_last: true,
+            is_ordered: false,
+            page_version: None,
+        }
     }
 }
 
@@ -126,24 +136,36 @@ impl Files {
         self.write_in_steps(id, whole).await
     }
 
-    /// Writes all of `data` to a range whose lease the caller keeps from being recalled.
-    pub(super) async fn write_leased(self: &Arc<Self>, id: HandleId, offset: u64, data: &[u8]) -> Result<(), FsError> {
-        let mut done = 0;
-        while done < data.len() {
-            let offset = offset + done as u64;
-            let data = &data[done..];
-            let rest = WritePart { is_ordered: true, is_page: true, ..WritePart::whole(offset, data, false) };
-            done += self.write_in_steps(id, rest).await?;
-        }
-        Ok(())
+    /// Waits until the file's project allows a write.
+    pub(super) async fn admit_write(
+        self: &Arc<Self>,
+        id: HandleId,
+        offset: u64,
+        length: usize,
+    ) -> Result<Arc<FileHandle>, FsError> {
+        let handle = self.writable(id)?;
+        self.copy_imported(&handle.file).await?;
+        self.admit(&handle, offset, length as u64).await?;
+        handle.count_write();
+        Ok(handle)
+    }
+
+    /// Writes admitted pages that were merged with `version` of the file. Returns false, and writes
+    /// nothing, if they must be merged again.
+    pub(super) async fn write_merged(
+        self: &Arc<Self>,
+        handle: &FileHandle,
+        offset: u64,
+        data: &[u8],
+        version: u64,
+    ) -> Result<bool, FsError> {
+        let part = WritePart { page_version: Some(version), ..WritePart::whole(offset, data, false) };
+        self.write_step(handle, part).await
     }
 
     async fn write_in_steps(self: &Arc<Self>, id: HandleId, whole: WritePart<'_>) -> Result<usize, FsError> {
         let WritePart { offset, data, .. } = whole;
-        let handle = self.writable(id)?;
-        self.copy_imported(&handle.file).await?;
-        self.admit(&handle, offset, data.len() as u64).await?;
-        handle.count_write();
+        let handle = self.admit_write(id, offset, data.len()).await?;
         let _appending = (handle.mode.append && data.len() > STEP_BYTES).then(|| AppendGuard(&handle));
         let mut done = 0;
         while done < data.len() {
@@ -151,7 +173,7 @@ impl Files {
             let (is_first, is_last) = (done == 0, to == data.len());
             let part = WritePart { offset: offset + done as u64, data: &data[done..to], is_first, is_last, ..whole };
             match self.write_step(&handle, part).await {
-                Ok(()) => done = to,
+                Ok(_) => done = to,
                 Err(error) if done == 0 => return Err(error),
                 Err(_) => break,
             }
@@ -159,14 +181,16 @@ impl Files {
         Ok(done)
     }
 
-    async fn write_step(self: &Arc<Self>, handle: &FileHandle, mut part: WritePart<'_>) -> Result<(), FsError> {
+    /// Returns false only for pages that must be merged again.
+    async fn write_step(self: &Arc<Self>, handle: &FileHandle, mut part: WritePart<'_>) -> Result<bool, FsError> {
         let mut grant = MemoryGrant::none(&self.budget);
         loop {
             match self.try_step(handle, part, grant)? {
                 StepResult::Done(sealed) => {
                     self.store_blocks(&handle.file, sealed);
-                    return Ok(());
+                    return Ok(true);
                 }
+                StepResult::NeedsMerge => return Ok(false),
                 StepResult::NeedsMemory(bytes) => {
                     let taken = self.take_memory(Purpose::Buffer, bytes, MEMORY_WAIT_MAX).await;
                     grant = taken.map_err(|e| FsError::unavailable(e.to_string()))?;
@@ -198,7 +222,8 @@ impl Files {
         let WritePart { data, kill_privileges, .. } = part;
         let (length, append) = (data.len() as u64, handle.mode.append);
         handle.file.with(|state| {
-            if !part.is_page {
+            // The kernel drops a page whose write fails, so `msync` reports earlier failures.
+            if part.page_version.is_none() {
                 handle.report_failure_of(state)?;
             }
             if state.is_lost() {
@@ -221,7 +246,11 @@ impl Files {
             if length == 0 {
                 return Ok(StepResult::Done(Vec::new()));
             }
-            if let Some(intent) = self.missing_lease(state, handle, part) {
+            let missing_lease = self.missing_lease(state, handle, part);
+            if part.page_version.is_some_and(|version| version != state.version() || missing_lease.is_some()) {
+                return Ok(StepResult::NeedsMerge);
+            }
+            if let Some(intent) = missing_lease {
                 return Ok(StepResult::NeedsLease(intent));
             }
             if !append && state.touches_appended(end) {

@@ -1,12 +1,14 @@
 //! A machine returns from a silence with changes that are older than those of another machine.
 //!
-//! Oracle: the other machine's bytes stay, and the late machine gets an error only if they conflict.
+//! Oracle: the other machine's bytes stay, and the late machine gets an error only if they
+//! conflict.
 
 use std::time::Duration;
 
 use pando_client::OpenMode;
 use pando_types::InodeId;
 use pando_types::command::NewNode;
+use pando_types::project::{ProjectChange, QosPolicy};
 use tokio::time::sleep;
 
 use super::file::{SimFile, WRITE, read_file};
@@ -14,10 +16,22 @@ use super::job::{Job, create, name};
 use super::link::LinkState;
 use super::machine::{Machine, MachineOptions};
 use crate::faults::repair_all;
+use crate::projects;
 
 const UNSTAGED: OpenMode = OpenMode { staged: false, ..WRITE };
 /// Longer than a lease, and shorter than a session.
 const SILENCE: Duration = Duration::from_secs(6);
+
+pub async fn run_deliveries(job: &Job) {
+    in_a_delegation(job).await;
+    beside_a_delegation(job).await;
+}
+
+pub async fn run_mappings(job: &Job) {
+    in_a_mapping(job).await;
+    in_a_recreated_file(job).await;
+    in_waiting_pages(job).await;
+}
 
 async fn write_elsewhere(job: &Job, inode: InodeId, data: &[u8]) {
     let other = SimFile::open(&job.machines[1], inode, UNSTAGED).await.unwrap();
@@ -27,7 +41,7 @@ async fn write_elsewhere(job: &Job, inode: InodeId, data: &[u8]) {
 }
 
 /// The commit is part of a delivery, which arrives after its delegation was revoked.
-pub async fn in_a_delegation(job: &Job) {
+async fn in_a_delegation(job: &Job) {
     let machine = Machine::boot(&job.world, "delegated", MachineOptions::default()).await;
     for size in [100, 40 << 10, 2 << 20] {
         for conflicts in [false, true] {
@@ -57,8 +71,76 @@ pub async fn in_a_delegation(job: &Job) {
     }
 }
 
+/// The two machines write different bytes. The longer silence ends the session.
+async fn beside_a_delegation(job: &Job) {
+    let machine = Machine::boot(&job.world, "beside", MachineOptions::default()).await;
+    for silence in [SILENCE, 8 * SILENCE, 22 * SILENCE] {
+        let directory = job.new_directory(&machine, job.directories[1]).await.unwrap();
+        let inode = create(&machine, directory, "late", NewNode::File).await.unwrap();
+        let file = SimFile::open(&machine, inode, UNSTAGED).await.unwrap();
+        file.sync().await.unwrap();
+        file.write(3, b"old").await.unwrap();
+        machine.link.set(LinkState::Down);
+        let meanwhile = async {
+            sleep(silence).await;
+            job.machines[1].client().lookup(directory, &name("late")).await.unwrap();
+            write_elsewhere(job, inode, b"new").await;
+            machine.link.set(LinkState::Up);
+        };
+        assert_eq!(futures::join!(file.sync(), meanwhile).0, Ok(()), "after {silence:?}");
+        file.close().await.unwrap();
+        assert_eq!(read_file(&job.observer, inode).await.unwrap(), b"newold");
+        sleep(SILENCE).await;
+    }
+}
+
+/// A hole whose pages the first machine's kernel has. That machine keeps its lease.
+async fn map_zeros(job: &Job, size: usize) -> SimFile<'_> {
+    let mapper = SimFile::open(&job.machines[0], job.shared_file().await, UNSTAGED).await.unwrap();
+    mapper.truncate(size as u64).await.unwrap();
+    mapper.sync().await.unwrap();
+    mapper.read_pages(0, size).await.unwrap();
+    sleep(SILENCE).await;
+    mapper
+}
+
+/// The other machine makes the file again, and leaves zeros where the program has stored.
+async fn in_a_recreated_file(job: &Job) {
+    let mapper = map_zeros(job, 3).await;
+    job.machines[0].set_frozen(true);
+    sleep(SILENCE).await;
+    let other = SimFile::open(&job.machines[1], mapper.inode, OpenMode { truncate: true, ..UNSTAGED }).await.unwrap();
+    other.write(2, b"n").await.unwrap();
+    other.close().await.unwrap();
+    job.machines[0].set_frozen(false);
+    sleep(SILENCE).await;
+    mapper.write_pages(0, b"o\0\0").await.unwrap_err();
+}
+
+/// The machine freezes while pages that needed no merge wait for their project's bandwidth.
+async fn in_waiting_pages(job: &Job) {
+    let policy = QosPolicy { write_bytes: Some(32 << 10), ..QosPolicy::default() };
+    for directory in &job.directories {
+        projects::change(&job.world, *directory, ProjectChange::Qos(policy)).await;
+    }
+    sleep(2 * SILENCE).await;
+    let mut pages = vec![0; 1 << 20];
+    pages[1] = b'o';
+    let mapper = map_zeros(job, pages.len()).await;
+    let meanwhile = async {
+        sleep(Duration::from_secs(1)).await;
+        job.machines[0].set_frozen(true);
+        write_elsewhere(job, mapper.inode, b"n").await;
+        job.machines[0].set_frozen(false);
+        mapper.stat().await.unwrap();
+    };
+    futures::join!(mapper.write_pages(0, &pages), meanwhile).0.unwrap();
+    mapper.sync().await.unwrap();
+    assert_eq!(read_file(&job.observer, mapper.inode).await.unwrap()[..2], *b"no");
+}
+
 /// The program has stored into the second byte of a page before its machine froze.
-pub async fn in_a_mapping(job: &Job) {
+async fn in_a_mapping(job: &Job) {
     let machine = &job.machines[0];
     for (newer, expected) in [(&b"n"[..], b"no."), (b"no", b"no."), (b"new", b"new")] {
         for pause in [Duration::ZERO, 2 * SILENCE] {

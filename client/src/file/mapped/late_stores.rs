@@ -4,8 +4,9 @@
 //! Invariant: such a store never replaces a byte that another client has changed meanwhile.
 
 use pando_metaclient::BootInstant;
-use pando_types::FileRange;
-use pando_types::request::{FileIntent, ShareFile};
+use pando_types::limits::FILE_BYTES_MAX;
+use pando_types::request::{CheckUnchanged, FileIntent, ShareFile};
+use pando_types::{FileRange, FsError};
 
 use crate::file::Files;
 use crate::file::handle::HandleId;
@@ -16,6 +17,22 @@ impl Files {
     pub(super) fn may_have_late_stores(&self, file: &OpenFile) -> bool {
         let checked = *file.stores_checked.lock();
         self.metadata.has_write_leases() && checked.is_some_and(|since| self.metadata.was_cut_off(file.inode, since))
+    }
+
+    /// Whether another client has cut a range off since the kernel got its pages. That changes no
+    /// byte of a hole, so only the write history shows it.
+    pub(super) async fn was_truncated(&self, file: &OpenFile, range: FileRange) -> Result<bool, FsError> {
+        if range.end() > file.query(FileState::size) {
+            return Ok(true);
+        }
+        let Some(since) = file.query(FileState::version_of_pages) else { return Ok(false) };
+        let is_unchanged = |ranges| self.metadata.is_unchanged(CheckUnchanged { inode: file.inode, ranges, since });
+        let beyond_any_file = FileRange { offset: FILE_BYTES_MAX, length: 1 };
+        if is_unchanged(vec![beyond_any_file]).await? || is_unchanged(vec![range]).await? {
+            return Ok(false);
+        }
+        // This holds only if the history is complete.
+        is_unchanged(Vec::new()).await
     }
 
     /// Forgets a silence if no other client has changed the file.
