@@ -317,8 +317,8 @@ impl Files {
         }
         let since = file.query(FileState::oldest_page_version);
         for ranges in bytes.to_file_ranges().chunks(LEASED_RANGES_MAX) {
-            if !self.metadata.is_unchanged(CheckUnchanged { inode: file.inode, ranges: ranges.to_vec(), since }).await?
-            {
+            let check = CheckUnchanged { inode: file.inode, ranges: ranges.to_vec(), since, ignores_gaps: false };
+            if !self.metadata.is_unchanged(check).await? {
                 return Ok(false);
             }
         }

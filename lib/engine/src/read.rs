@@ -70,6 +70,6 @@ pub use slot_links::{needed_links, slot_links, unlinked_slots};
 pub use small_extents::{RUN_EXTENTS_MIN, SmallRuns, small_runs, small_runs_of};
 pub use snapshot_view::SnapshotView;
 pub use uses::{shared_bytes, uses};
-pub use write_history::is_unchanged_since;
+pub use write_history::{has_recorded_change, is_unchanged_since};
 pub(crate) use write_history::{has_same_content, history_spares, write_history, written_ranges};
 pub use xattr::{getxattr, listxattr};

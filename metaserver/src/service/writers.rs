@@ -78,13 +78,17 @@ pub(super) async fn is_unchanged(
     node: &LocalNode,
     caller: &Caller,
     epoch: MapEpoch,
-    CheckUnchanged { inode, ranges, since }: CheckUnchanged,
+    CheckUnchanged { inode, ranges, since, ignores_gaps }: CheckUnchanged,
 ) -> Result<bool, FsError> {
     if ranges.len() > LEASED_RANGES_MAX {
         return Err(Errno::E2BIG.into());
     }
     let ranges = RangeSet::from_iter(ranges.iter().map(|range| (range.offset, range.end())));
     let leader = node.route(epoch, inode)?;
+    if ignores_gaps {
+        let session = caller.session;
+        return leader.replica.read(|view| Ok(!read::has_recorded_change(view, inode, &ranges, since, session)?)).await;
+    }
     leader.replica.read(|view| read::is_unchanged_since(view, inode, &ranges, since, caller.session)).await
 }
 

@@ -108,8 +108,12 @@ async fn map_zeros(job: &Job, size: usize) -> SimFile<'_> {
 async fn in_a_recreated_file(job: &Job) {
     let mapper = map_zeros(job, 3).await;
     job.machines[0].set_frozen(true);
+    // The new leader does not know that the file has another writer.
+    job.world.nodes().into_iter().for_each(|node| job.world.crash(node));
+    repair_all(&job.world).await;
     sleep(SILENCE).await;
     let other = SimFile::open(&job.machines[1], mapper.inode, OpenMode { truncate: true, ..UNSTAGED }).await.unwrap();
+    other.sync().await.unwrap();
     other.write(2, b"n").await.unwrap();
     other.close().await.unwrap();
     job.machines[0].set_frozen(false);

@@ -26,13 +26,14 @@ impl Files {
             return Ok(true);
         }
         let Some(since) = file.query(FileState::version_of_pages) else { return Ok(false) };
-        let is_unchanged = |ranges| self.metadata.is_unchanged(CheckUnchanged { inode: file.inode, ranges, since });
         let beyond_any_file = FileRange { offset: FILE_BYTES_MAX, length: 1 };
-        if is_unchanged(vec![beyond_any_file]).await? || is_unchanged(vec![range]).await? {
-            return Ok(false);
+        for range in [beyond_any_file, range] {
+            let check = CheckUnchanged { inode: file.inode, ranges: vec![range], since, ignores_gaps: true };
+            if self.metadata.is_unchanged(check).await? {
+                return Ok(false);
+            }
         }
-        // This holds only if the history is complete.
-        is_unchanged(Vec::new()).await
+        Ok(true)
     }
 
     /// Forgets a silence if no other client has changed the file.

@@ -7,6 +7,7 @@
 use std::time::{Duration, Instant};
 
 use pando_types::command::WriteGuard;
+use pando_types::limits::PACKED_FILE_BYTES_MAX;
 use pando_types::request::{CLAIMED_RANGES_MAX, FileIntent, LEASED_RANGES_MAX, WriteGrant};
 use pando_types::{Attr, FileRange, RangeSet};
 
@@ -214,7 +215,12 @@ impl FileState {
     /// Appended bytes overwrite nothing, so they need no guard.
     pub(super) fn guard_of(&self, pending: &PendingChange) -> Option<WriteGuard> {
         let is_needed = self.lease.is_guarded && pending.content && !pending.only_appends();
-        is_needed.then_some(WriteGuard { since: Some(self.lease.base_version), is_shared: self.lease.is_shared })
+        // A mount that is cut off may have mapped the old content, and must learn of its end. The
+        // small files that are only written are too many for a history each.
+        let is_cut = pending.cut.is_some_and(|cut| cut < self.attr.size);
+        let records_cut = is_cut && (self.is_mappable || self.attr.size > PACKED_FILE_BYTES_MAX as u64);
+        let is_shared = self.lease.is_shared || records_cut;
+        is_needed.then_some(WriteGuard { since: Some(self.lease.base_version), is_shared })
     }
 
     /// Inline content replaces the whole file, also the ranges that other clients have leased.

@@ -37,13 +37,24 @@ pub(crate) fn history_spares(
     if write_history(view, file)?.is_none_or(|history| history.first > versions.start || history.last != versions.end) {
         return Ok(false);
     }
+    Ok(!has_recorded_change(view, file, ranges, versions.start, session)?)
+}
+
+/// Whether the history shows that another session has changed these ranges after version `since`.
+pub fn has_recorded_change(
+    view: &impl View,
+    file: InodeId,
+    ranges: &RangeSet,
+    since: u64,
+    session: SessionId,
+) -> Result<bool, EngineError> {
     for (start, end) in ranges.iter() {
         let written = written_ranges(view, file, start..end, usize::MAX)?;
-        if written.iter().any(|range| range.version > versions.start && range.session != session) {
-            return Ok(false);
+        if written.iter().any(|range| range.version > since && range.session != session) {
+            return Ok(true);
         }
     }
-    Ok(true)
+    Ok(false)
 }
 
 pub(crate) fn write_history(view: &impl View, file: InodeId) -> Result<Option<WriteHistory>, EngineError> {

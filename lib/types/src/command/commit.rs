@@ -93,7 +93,7 @@ pub struct WriteGuard {
     /// The file's version before the changes were made. ESTALE if another client may have changed
     /// one of their bytes since. A leader removes it if the sender has kept its write lease.
     pub since: Option<u64>,
-    /// Other clients write the file too, so the shard records which ranges this commit changes.
+    /// Other clients may write the file too, so the shard records the ranges of this commit.
     pub is_shared: bool,
 }
 

@@ -160,4 +160,6 @@ pub struct CheckUnchanged {
     /// At most [`LEASED_RANGES_MAX`].
     pub ranges: Vec<FileRange>,
     pub since: u64,
+    /// Only a recorded change counts, so the history need not be complete.
+    pub ignores_gaps: bool,
 }
