@@ -130,7 +130,13 @@ impl SingleServer {
     pub fn stored_bytes(&self) -> u64 {
         fn below(folder: &Path) -> u64 {
             let entries = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap());
-            entries.map(|e| if e.path().is_dir() { below(&e.path()) } else { e.metadata().unwrap().len() }).sum()
+            let bytes = entries.map(|entry| match entry.metadata() {
+                Ok(found) if found.is_dir() => below(&entry.path()),
+                // An upload has renamed its temporary file since the listing.
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound => 0,
+                found => found.unwrap().len(),
+            });
+            bytes.sum()
         }
         below(&self.objects())
     }
