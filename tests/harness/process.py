@@ -186,8 +186,10 @@ class Mount(Process):
     def wait_for_successor(self, worker: int) -> None:
         def serves() -> bool:
             self.check_alive()
-            started = rf"started: mount .* pid={self.serving_pid}$"
-            return worker not in self.workers() and bool(re.search(started, self.output(), re.M))
+            workers = self.workers()
+            if not workers or worker in workers:
+                return False
+            return bool(re.search(rf"started: mount .* pid={workers[-1]}$", self.output(), re.M))
 
         wait_until("the next worker", serves)
 
