@@ -3,7 +3,7 @@
 //! Such a thread may wait for a lock that an unanswered request holds, and SIGKILL does not end it.
 //! With the process's table it would keep every port and folder lock from the successor that must
 //! answer this request.
-//! Invariant: work on these threads uses no descriptor but the FUSE device and tokio's wakers.
+//! Invariant: work on these threads uses no descriptor but the FUSE device and [`KEPT_FILES`].
 
 use std::fs;
 use std::io;
@@ -15,6 +15,8 @@ use nix::sys::signal::{SigSet, Signal};
 
 /// The work that waits to get its thread, which takes microseconds.
 const QUEUE_MAX: usize = 1024;
+/// Work may hold the last record of the mount's state, and then closes its descriptor.
+const KEPT_FILES: [&str; 2] = ["anon_inode:[eventfd]", "/memfd:pando-state (deleted)"];
 
 type Work = Box<dyn FnOnce() + Send>;
 
@@ -53,7 +55,7 @@ fn leave_descriptor_table(devices: [RawFd; 2]) -> io::Result<()> {
     blocked.thread_block()?;
     let mut kept = Vec::from(devices.map(RawFd::cast_unsigned));
     for entry in fs::read_dir("/proc/self/fd")?.flatten() {
-        if fs::read_link(entry.path()).is_ok_and(|target| target.as_os_str() == "anon_inode:[eventfd]") {
+        if fs::read_link(entry.path()).is_ok_and(|target| KEPT_FILES.iter().any(|kept| target.as_os_str() == *kept)) {
             kept.extend(entry.file_name().to_string_lossy().parse::<u32>());
         }
     }
@@ -83,6 +85,15 @@ mod tests {
         threads.spawn(Box::new(move || sender.send(SigSet::thread_get_mask().unwrap()).unwrap()));
         let mask = masks.recv().unwrap();
         assert!([Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP].into_iter().all(|signal| mask.contains(signal)));
+    }
+
+    #[test]
+    fn work_can_be_the_last_owner_of_the_state() {
+        let state = pando_client::mount_state::MountState::create().unwrap();
+        let (sender, answers) = mpsc::sync_channel(1);
+        let threads = WaitingThreads::start([1, 2]).unwrap();
+        threads.spawn(Box::new(move || sender.send(state.file().unwrap().metadata().is_ok()).unwrap()));
+        assert!(answers.recv().unwrap());
     }
 
     #[test]
