@@ -12,6 +12,9 @@ use tokio::time::Instant;
 /// How long a measurement is cached.
 const CACHE_TIME: Duration = Duration::from_millis(200);
 
+/// Covers the log's write buffers, and the copy that a compaction makes.
+const LOG_HEADROOM_BYTES: u64 = 512 << 20;
+
 /// A cached check for low disk space.
 pub struct DiskSpace {
     probe: Box<dyn Fn() -> bool + Send + Sync>,
@@ -34,6 +37,12 @@ impl DiskSpace {
 
     pub(crate) fn measure(&self) -> Option<Disk> {
         Disk::of(self.folder.as_ref()?)
+    }
+
+    /// Whether the log may take file content. It is purged only after more writes, so a disk that
+    /// it has filled would stay full.
+    pub(crate) fn has_room_for_content(&self) -> bool {
+        self.measure().is_none_or(|disk| disk.free >= disk.reserved + LOG_HEADROOM_BYTES)
     }
 
     /// Whether space is low. An object store on the same disk refuses file content earlier than

@@ -130,7 +130,7 @@ async fn change(node: &LocalNode, caller: &Caller, epoch: MapEpoch, request: App
     let session = envelope.op.session;
     leader.clients.renew(session);
     // Before the turn, so that a wait holds no place in the scheduler.
-    logged::admit(&leader, caller, &mut envelope.command).await;
+    logged::admit(node, &leader, caller, &mut envelope.command).await;
     let takes_leases = Some(caller.release) >= FeatureLevel::WRITE_LEASES.first_release();
     let _running = leader.recall_for_change(&envelope.command, session, takes_leases).await?;
     let facts = envelope.command.facts();

@@ -10,17 +10,22 @@ use pando_types::request::{Content, NameRead, Response};
 use pando_types::{Command, Errno, ErrorKind, FeatureLevel, FsError, SegmentId};
 
 use crate::leader::Leader;
+use crate::node::LocalNode;
+use crate::node::disk_space::DiskSpace;
 
 /// When an older client asks again: about the time of one upload.
 const RETRY_AFTER_MS: u64 = 100;
 
 /// Waits until the log may take the objects of a command, and takes out those that it may not.
 /// Their refusal then goes through the log, so that a retry gets the reply of its first try.
-pub(super) async fn admit(leader: &Leader, caller: &Caller, command: &mut Command) {
+pub(super) async fn admit(node: &LocalNode, leader: &Leader, caller: &Caller, command: &mut Command) {
     let mut longest_wait = Duration::ZERO;
-    let mut admit = |object: &mut LoggedObject| match leader.intake.admit(caller.tenant, object.0.len() as u64) {
-        Some(wait) => longest_wait = longest_wait.max(wait),
-        None => *object = LoggedObject::default(),
+    let mut admit = |object: &mut LoggedObject| {
+        let has_room = node.disk_space.as_ref().is_none_or(DiskSpace::has_room_for_content);
+        match has_room.then(|| leader.intake.admit(caller.tenant, object.0.len() as u64)).flatten() {
+            Some(wait) => longest_wait = longest_wait.max(wait),
+            None => *object = LoggedObject::default(),
+        }
     };
     match command {
         Command::CommitLogged(_, object) | Command::CommitGuarded(_, Some(object), _) => admit(object),

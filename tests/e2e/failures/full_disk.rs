@@ -273,3 +273,22 @@ fn node_with_a_full_disk_rejoins_after_space_is_freed() {
     drop(cluster);
     drop(disk);
 }
+
+#[test]
+fn small_files_do_not_fill_the_disk_with_their_log() {
+    needs::pando();
+    needs::root();
+    let scratch = scratch();
+    let disk = SmallDisk::new(scratch.path().join("disk"), 200 << 20);
+    let envs = vec![("PANDO_STORE_DISTANCE".into(), "far".into())];
+    let pando = Pando::up_with(Options { data: Some(disk.0.join("data")), envs, ..Options::default() });
+    let save = |number| {
+        let mut file = File::create(pando.path("small"))?;
+        file.write_all(&seeded(number, 200_000))?;
+        sys::close(file)
+    };
+    for number in 0..600 {
+        wait_for("space for a small file", DEADLINE, || save(number).ok());
+    }
+    assert!(std::fs::read(pando.path("small")).unwrap() == seeded(599, 200_000));
+}
