@@ -263,7 +263,7 @@ pub const LAYERS: &[Layer] = &[
             "worker",
             "process",
             "registry",
-            "blocking faults health",
+            "address_cache blocking faults health outage_waits",
             "panics run_queue worker_kind",
             "suspension",
         ],

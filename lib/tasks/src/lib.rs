@@ -6,11 +6,13 @@
 //! Invariant: running a task inline changes only where and when it is polled, never its result. On
 //! a runtime with one thread, as in the simulation, it changes nothing.
 
+mod address_cache;
 mod blocking;
 mod faults;
 mod health;
 mod inline_task;
 mod lazy_task;
+mod outage_waits;
 mod panics;
 mod process;
 mod registry;
@@ -20,11 +22,13 @@ mod suspension;
 mod worker;
 mod worker_kind;
 
+pub use address_cache::AddressCache;
 pub use blocking::run_blocking;
 pub use faults::WorkerFault;
 pub use health::{WorkerCondition, WorkerProblem};
 pub use inline_task::inline;
 pub use lazy_task::spawn_when_woken;
+pub use outage_waits::{Dependency, Outage, OutageWait, OutageWaits};
 pub use panics::{critical, run_critical, spawn_critical};
 pub use process::{WorkerCounts, supervise_process, worker_counts};
 pub use run_queue::{after_woken_tasks, with_woken_tasks, yield_if_late};

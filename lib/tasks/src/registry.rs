@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use crate::faults::WorkerFaults;
 use crate::health::{WorkerHealth, WorkerProblem};
+use crate::outage_waits::OutageWaits;
 use crate::panics::TaskOwner;
 use crate::worker_kind::WorkerKind;
 
@@ -22,6 +23,7 @@ pub(crate) struct WorkerRegistry {
     /// The problems that are in the log, and whose end is not.
     pub logged: Mutex<Vec<WorkerProblem>>,
     pub owner: Arc<TaskOwner>,
+    pub waits: OutageWaits,
     pub faults: watch::Sender<WorkerFaults>,
 }
 

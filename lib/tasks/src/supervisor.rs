@@ -11,6 +11,7 @@ use tokio::task::{AbortHandle, JoinHandle};
 
 use crate::faults::WorkerFault;
 use crate::health::WorkerProblem;
+use crate::outage_waits::OutageWaits;
 use crate::panics::{PanicGuard, has_any_panicked};
 use crate::process;
 use crate::registry::WorkerRegistry;
@@ -36,6 +37,11 @@ impl Supervisor {
     /// The same supervisor, whose new workers name this shard in their problems.
     pub fn for_shard(&self, shard: u32) -> Supervisor {
         Supervisor { registry: self.registry.clone(), shard: Some(shard) }
+    }
+
+    /// How this client's calls wait through outages.
+    pub fn waits(&self) -> &OutageWaits {
+        &self.registry.waits
     }
 
     /// A new owner of workers.
