@@ -247,7 +247,7 @@ pub const LAYERS: &[Layer] = &[
     },
     Layer {
         folder: "lib/segments",
-        imports: "metrics types",
+        imports: "metrics tasks types",
         floors: &["store", "error writer", "faults format", "crc"],
     },
     Layer {

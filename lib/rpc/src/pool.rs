@@ -14,7 +14,7 @@ use std::time::{Duration, SystemTime};
 use bytes::{Buf, Bytes, BytesMut};
 use dashmap::DashMap;
 use futures::future::BoxFuture;
-use pando_tasks::spawn_critical;
+use pando_tasks::{AddressCache, spawn_critical};
 use pando_types::caller::Peer;
 use pando_types::limits::{CONNECTIONS_MAX, REQUESTS_PER_CONNECTION_MAX};
 use pando_types::project::TenantName;
@@ -60,6 +60,7 @@ type WriteHalf = Box<dyn AsyncWrite + Send + Unpin>;
 #[derive(Default)]
 pub struct Pool {
     connections: DashMap<String, Arc<ConnectionSlot>>,
+    names: AddressCache,
     faults: Option<Arc<Faults>>,
     local: Option<Local>,
     transport: Option<Arc<dyn Transport>>,
@@ -213,6 +214,7 @@ impl Pool {
         };
         let dial = Dial {
             address: address.to_owned(),
+            names: self.names.clone(),
             tls: self.tls.clone(),
             certificate: self.certificate(),
             peer: self.peer().clone(),
@@ -231,6 +233,7 @@ impl Pool {
 /// The arguments for opening a connection.
 struct Dial {
     address: String,
+    names: AddressCache,
     tls: Option<Tls>,
     certificate: Option<CertificateId>,
     peer: Arc<Peer>,
@@ -308,7 +311,8 @@ impl Connection {
         let address = dial.address.as_str();
         let tls = dial.tls.as_ref();
         let failed = |error| cannot_connect(address, error);
-        let stream = TcpStream::connect(address).await.map_err(failed)?;
+        let resolved = dial.names.resolve(address).await.map_err(failed)?;
+        let stream = TcpStream::connect(&resolved[..]).await.map_err(failed)?;
         stream.set_nodelay(true).map_err(failed)?;
         let (local, server) = (stream.local_addr().map_err(failed)?, stream.peer_addr().map_err(failed)?);
         let (mut read, mut write): (ReadHalf, WriteHalf) = match tls {

@@ -14,6 +14,7 @@ use object_store::ClientOptions;
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpResponseBody, HttpService,
 };
+use pando_tasks::AddressCache;
 use pando_types::input;
 use pando_types::limits::CA_BUNDLE_BYTES_MAX;
 use parking_lot::Mutex;
@@ -151,7 +152,9 @@ impl HttpTransport {
 
 fn builder(environment: &Environment, route: Route) -> Result<ClientBuilder, SegmentError> {
     let agent = environment.parsed("AWS_USER_AGENT", http::HeaderValue::from_str)?;
+    let shuffles = route != Route::Direct && environment.flag("AWS_RANDOMIZE_ADDRESSES")? != Some(false);
     let mut builder = Client::builder()
+        .dns_resolver(Arc::new(CachingResolver { names: AddressCache::default(), shuffles }))
         .user_agent(agent.unwrap_or(http::HeaderValue::from_static(concat!("pando/", env!("CARGO_PKG_VERSION")))))
         .https_only(route == Route::Https)
         .http1_ignore_invalid_headers_in_responses(true)
@@ -162,9 +165,6 @@ fn builder(environment: &Environment, route: Route) -> Result<ClientBuilder, Seg
     }
     if let Some(proxy) = environment.parsed("AWS_PROXY_URL", Proxy::all)? {
         builder = builder.proxy(proxy.no_proxy(environment.value("AWS_PROXY_EXCLUDES").and_then(NoProxy::from_string)));
-    }
-    if environment.flag("AWS_RANDOMIZE_ADDRESSES")? != Some(false) {
-        builder = builder.dns_resolver(Arc::new(ShuffledAddresses));
     }
     tuned(builder.connect_timeout(CONNECT_TIMEOUT), environment)
 }
@@ -257,14 +257,21 @@ fn http_error(error: reqwest::Error) -> HttpError {
     HttpError::new(HttpErrorKind::Request, error.without_url())
 }
 
-/// Spreads connections over all addresses of a host.
-struct ShuffledAddresses;
+#[derive(Clone)]
+struct CachingResolver {
+    names: AddressCache,
+    /// Spreads connections over all addresses of a host.
+    shuffles: bool,
+}
 
-impl Resolve for ShuffledAddresses {
+impl Resolve for CachingResolver {
     fn resolve(&self, name: Name) -> Resolving {
+        let CachingResolver { names, shuffles } = self.clone();
         Box::pin(async move {
-            let mut addresses: Vec<_> = tokio::net::lookup_host((name.as_str(), 0)).await?.collect();
-            fastrand::shuffle(&mut addresses);
+            let mut addresses = names.resolve(&format!("{}:0", name.as_str())).await?;
+            if shuffles {
+                fastrand::shuffle(&mut addresses);
+            }
             Ok(Box::new(addresses.into_iter()) as Addrs)
         })
     }
