@@ -220,6 +220,11 @@ impl SegmentError {
         use SegmentError::{Busy, Failed, NoDirectory, Unreachable};
         matches!(self, Busy { .. } | Unreachable { .. } | NoDirectory { .. } | Failed { transient: true, .. })
     }
+
+    /// Whether waiting may help. That includes expired credentials, which an operator can renew.
+    pub fn is_outage(&self) -> bool {
+        self.is_transient() || matches!(self, SegmentError::Credentials { .. } | SegmentError::NoCredentials { .. })
+    }
 }
 
 impl From<SegmentError> for FsError {

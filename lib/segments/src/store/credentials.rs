@@ -8,9 +8,10 @@
 //! Invariants: a failed refresh keeps the current credentials, and no error contains a secret.
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use object_store::aws::{AwsCredential, AwsCredentialProvider};
 use object_store::azure::{AzureCredential, AzureCredentialProvider};
 use object_store::gcp::{GcpCredential, GcpCredentialProvider};
@@ -72,6 +73,9 @@ pub(super) struct Credentials {
     /// The keys in use, and when their source was last asked.
     current: Mutex<Option<(Keys, Instant)>>,
     fetcher: tokio::sync::Mutex<Fetcher>,
+    is_from_service: bool,
+    /// For the task that refreshes the keys of a service.
+    own: Weak<Credentials>,
 }
 
 struct Fetcher {
@@ -96,7 +100,16 @@ impl fmt::Debug for Credentials {
 impl Credentials {
     /// Sends nothing yet.
     pub(super) fn new(source: Source) -> Arc<Credentials> {
-        Arc::new(Credentials { current: Mutex::default(), fetcher: Fetcher { source, last: None }.into() })
+        Arc::new_cyclic(|own| Credentials {
+            current: Mutex::default(),
+            is_from_service: matches!(source, Source::Service { .. }),
+            fetcher: Fetcher { source, last: None }.into(),
+            own: own.clone(),
+        })
+    }
+
+    pub(super) fn is_from_service(&self) -> bool {
+        self.is_from_service
     }
 
     pub(super) fn for_s3(self: &Arc<Self>) -> AwsCredentialProvider {
@@ -143,7 +156,10 @@ impl Credentials {
         }
         let result = source.fetch(FETCH_TIMEOUT).await;
         if let Ok(keys) = &result {
-            *self.current() = Some((keys.clone(), Instant::now()));
+            let is_first = self.current().replace((keys.clone(), Instant::now())).is_none();
+            if is_first && self.is_from_service {
+                pando_tasks::spawn_critical("credential-refresh", keep_fresh(self.own.clone()));
+            }
         }
         *last = Some((Instant::now(), result.clone()));
         result
@@ -152,6 +168,17 @@ impl Credentials {
     fn current(&self) -> MutexGuard<'_, Option<(Keys, Instant)>> {
         self.current.lock()
     }
+}
+
+/// Renews the keys of an idle client too, so that a short outage of their service is not noticed.
+fn keep_fresh(credentials: Weak<Credentials>) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        loop {
+            tokio::time::sleep(REFRESH_INTERVAL).await;
+            let Some(credentials) = credentials.upgrade() else { return };
+            credentials.prepare().await.ok();
+        }
+    })
 }
 
 #[async_trait::async_trait]

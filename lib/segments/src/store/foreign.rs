@@ -44,9 +44,20 @@ impl ForeignBuckets {
 
     /// Reads a range that is not empty and lies within the object. Every error names the object.
     pub async fn read(&self, object: &ForeignObject, range: Range<u64>) -> Result<Bytes, SegmentError> {
-        let read = async { self.store(&object.bucket).await?.read(object, range).await };
-        read.await.map_err(|error| match error {
-            SegmentError::OriginalChanged { .. } => error,
+        self.try_read(object, range).await.map_err(|error| ForeignBuckets::explain(object, error))
+    }
+
+    /// Like [`ForeignBuckets::read`], with the bucket's own error.
+    #[doc(hidden)]
+    pub async fn try_read(&self, object: &ForeignObject, range: Range<u64>) -> Result<Bytes, SegmentError> {
+        self.store(&object.bucket).await?.read(object, range).await
+    }
+
+    /// Makes an error name the object and its credentials.
+    #[doc(hidden)]
+    pub fn explain(object: &ForeignObject, error: SegmentError) -> SegmentError {
+        match error {
+            SegmentError::OriginalChanged { .. } | SegmentError::OriginalUnreadable { .. } => error,
             other => {
                 let with = match &object.bucket.profile {
                     Some(profile) => format!("the profile {profile:?}"),
@@ -54,7 +65,7 @@ impl ForeignBuckets {
                 };
                 SegmentError::OriginalUnreadable { object: object.to_string(), why: format!("with {with}: {other}") }
             }
-        })
+        }
     }
 
     /// A failure is not remembered, so a profile that is added later needs no new mount.

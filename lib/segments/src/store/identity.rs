@@ -37,6 +37,19 @@ impl Store {
         }
     }
 
+    /// Like [`Store::connect`], with settings that have worked before. It sends no request, and
+    /// missing credentials count as an outage.
+    #[doc(hidden)]
+    pub async fn reconnect(info: &MountInfo, environment: Environment) -> Result<Store, SegmentError> {
+        let environment = environment.with_default_endpoint(info.server_endpoint.clone());
+        let store = Store::find_in(&StoreConfig::from(info), environment).await?;
+        let key = (store.is_bucket() && info.has_identity).then(|| store.identity_key());
+        Ok(store.rebuilt(|objects| {
+            objects.expected_identity = key;
+            objects.has_worked = true;
+        }))
+    }
+
     /// Whether [`Store::connect`] has deferred its check, and no request has made it since.
     pub fn is_unchecked(&self) -> bool {
         let objects = self.objects();

@@ -74,6 +74,8 @@ pub(crate) struct Objects {
     pub(super) bucket: Option<Arc<dyn Bucket>>,
     /// An object that must be seen before any other is read or written.
     pub(super) expected_identity: Option<Path>,
+    /// See [`crate::Store::reconnect`].
+    pub(super) has_worked: bool,
     pub(super) identity_seen: Arc<OnceLock<()>>,
     /// See [`crate::Store::slow_progress`].
     pub(super) slow_progress: Arc<AtomicU64>,
@@ -113,6 +115,7 @@ impl Objects {
             store,
             bucket: None,
             expected_identity: None,
+            has_worked: false,
             identity_seen: Arc::default(),
             slow_progress: Arc::default(),
             directory,
@@ -328,24 +331,28 @@ impl Objects {
         let first_began = Instant::now();
         let (mut began, mut failed, mut busy, mut is_renewed) = (first_began, 0, 0, false);
         loop {
-            let keys = match credentials {
-                Some(credentials) => Some(wait_for_keys(Box::pin(credentials.prepare())).await?),
-                None => None,
-            };
+            let keys = self.prepare_keys().await?;
             let try_began = Instant::now();
             let running = super::metrics::RunningTry::begin();
             let tried = Wait::Store.during(self.try_hedged(operation, bytes, &one_try)).await;
             drop(running);
             super::metrics::count_try(operation, try_began.into_std(), tried.as_ref().err());
-            let failure = match tried {
+            let mut failure = match tried {
                 Ok(value) => return Ok(value),
                 Err(failure) => failure,
             };
             match (&failure, credentials) {
                 (RequestFailure::Other(SegmentError::Credentials { .. }), Some(credentials)) if !is_renewed => {
-                    is_renewed = true;
-                    if Some(wait_for_keys(Box::pin(credentials.renew(try_began))).await?) != keys {
-                        continue;
+                    let renewed = wait_for_keys(Box::pin(credentials.renew(try_began))).await;
+                    is_renewed = renewed.is_ok();
+                    match renewed {
+                        Ok(renewed) if Some(&renewed) != keys.as_ref() => continue,
+                        Ok(_) => {}
+                        // The service has given keys before, so this is its outage.
+                        Err(RequestFailure::Other(error)) if credentials.is_from_service() => {
+                            failure = RequestFailure::Other(self.failed(&error.to_string(), true));
+                        }
+                        Err(failure) => return Err(failure),
                     }
                 }
                 (RequestFailure::Other(SegmentError::Busy { .. }), _) => {
@@ -371,6 +378,16 @@ impl Objects {
             let Some(pause) = pause else { return Err(failure) };
             tracing::debug!(?operation, failed, ?pause, ?failure, "the object store is tried again");
             Wait::Store.during(tokio::time::sleep(pause)).await;
+        }
+    }
+
+    async fn prepare_keys(&self) -> Result<Option<Keys>, RequestFailure> {
+        let Some(credentials) = self.bucket.as_ref().and_then(|bucket| bucket.credentials()) else { return Ok(None) };
+        match wait_for_keys(Box::pin(credentials.prepare())).await {
+            Err(RequestFailure::Other(error)) if self.has_worked => {
+                Err(RequestFailure::Other(self.failed(&error.to_string(), true)))
+            }
+            keys => keys.map(Some),
         }
     }
 
