@@ -92,6 +92,8 @@ impl Collector {
             let Some((last, _)) = ended.last() else { break };
             first = SessionId(last.0 + 1);
             ended.retain(|(_, record)| root.clock.now().distance(record.time) >= session_ttl() * AGE_TTLS);
+            // A mount that is cut off still needs the segments that it has not committed.
+            ended.retain(|(_, record)| !record.keeps_replies(root.clock.now()));
             self.search_folders(ended.iter().map(|(id, record)| (*id, record.swept_folders)).collect(), &mut count)
                 .await?;
         }

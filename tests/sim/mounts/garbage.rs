@@ -7,6 +7,7 @@ use futures::StreamExt;
 use pando_engine::{Kv, read};
 use pando_segments::{Fault, StoreFaults, StoreOperation};
 use pando_types::command::{Commit, CommitContent, FileCommit, NewSegment};
+use pando_types::limits::REPLIES_KEPT_SECONDS;
 use pando_types::request::{ReadClusterReport, Response};
 use pando_types::{Extent, InodeId, ShardId};
 use tokio::time::sleep;
@@ -19,14 +20,24 @@ use crate::world::World;
 pub async fn leaks(world: Arc<World>) {
     world.start_cluster(1, 1).await;
     let mut stored = Vec::new();
-    for number in 0..2 {
+    for number in 0..3 {
         let mount = SimMount::connect(&world, format!("{MOUNT}-{number}")).await;
         let segment = mount.meta.segment_id(InodeId::ROOT).await.unwrap();
         world.store.put(segment, vec![vec![0; 100].into()]).await.unwrap();
         stored.push((mount, segment));
     }
     stored[0].0.set_silent(true);
+    stored[2].0.meta.shut_down().await;
     sleep(Duration::from_secs(70 * 60)).await;
+    assert_eq!(world.store.list().count().await, 2, "the silent mount may come back");
+
+    stored[1].0.meta.supervisor().set_suspended(true);
+    stored[0].0.meta.supervisor().set_suspended(true);
+    world.nodes().into_iter().for_each(|node| world.crash(node));
+    sleep(Duration::from_secs(REPLIES_KEPT_SECONDS)).await;
+    stored[1].0.meta.supervisor().set_suspended(false);
+    crate::faults::repair_all(&world).await;
+    sleep(Duration::from_secs(10 * 60)).await;
     assert_eq!(world.store.list().map(|listed| listed.unwrap().0).collect::<Vec<_>>().await, [stored[1].1]);
 }
 
