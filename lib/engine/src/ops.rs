@@ -218,6 +218,7 @@ fn dispatch<V: View>(txn: &mut Txn<'_, V>, op: OpId, command: &Command) -> Resul
         Command::Retag { directory } => retag::retag(txn, *directory),
         Command::RecallAllowance { project, round } => projects::recall(txn, *project, *round),
         Command::GrantAllowance { project, round, allowance } => projects::grant(txn, *project, *round, *allowance),
+        Command::ResumeDelegation { directory } => delegation::resume(txn, op.session, *directory),
         Command::Adopt { directory } => delegation::adopt(txn, op.session, *directory),
         Command::Detach { parent, name, directory } => detach::detach(txn, *parent, name, *directory),
         Command::Purge { directory } => detach::purge(txn, *directory),

@@ -426,6 +426,9 @@ pub enum Command {
     /// A [`Command::Commit`], or with an object a [`Command::CommitLogged`], and one entry for each
     /// of its files. A file whose guard does not hold gets ESTALE.
     CommitGuarded(Commit, Option<LoggedObject>, Vec<Option<WriteGuard>>),
+    /// Makes the sender the holder of a delegation whose session has ended, so that it can deliver
+    /// the rest. A revoked delegation stays revoked. Reply: [`Reply::Done`]. ENOENT, ESTALE, EBUSY.
+    ResumeDelegation { directory: InodeId },
 }
 
 /// Whether the attribute of a [`Command::SetXattr`] may or must exist.

@@ -93,6 +93,10 @@ impl FeatureLevel {
     pub const WRITE_LEASES: FeatureLevel = FeatureLevel(4);
     /// Waiters for a file lock are queued, and several clients can grant shared locks themselves.
     pub const LOCK_QUEUES: FeatureLevel = FeatureLevel(4);
+    /// A node forwards requests around a broken link.
+    pub const FORWARDING: FeatureLevel = FeatureLevel(4);
+    /// A client delivers the changes of a delegation also after its session has expired.
+    pub const RESUMED_DELEGATIONS: FeatureLevel = FeatureLevel(4);
 
     /// The oldest release that can run at this level, if this program knows the level.
     pub fn first_release(self) -> Option<Release> {

@@ -93,7 +93,7 @@ pub(super) fn operations_of(command: &Command) -> u32 {
         // They follow from operations that were counted.
         Command::ReleaseOrphans { .. } | Command::ReserveInodes { .. } | Command::Annotate { .. } => 0,
         Command::RecordUses { .. } | Command::IndexUses { .. } | Command::Cancel { .. } => 0,
-        Command::AbandonSegments { .. } => 0,
+        Command::AbandonSegments { .. } | Command::ResumeDelegation { .. } => 0,
         _ => 1,
     };
     operations as u32

@@ -97,6 +97,7 @@ fn each_inode(command: &mut Command, visit: &mut impl FnMut(&mut InodeId, Option
         | DeleteSnapshot { directory: inode, .. } | Damage { inode, .. } => visit(inode, None),
         SetSchedule(schedule) => visit(&mut schedule.directory, None),
         // The engine compares an expected inode with the dentry, and does not read it.
+        ResumeDelegation { directory } => visit(directory, None),
         Adopt { directory: inode } | Detach { parent: inode, .. } | UnlinkIf { parent: inode, .. } => visit(inode, None),
         Rename(names) | RenameIf(names, _) => {
             [&mut names.parent, &mut names.new_parent].into_iter().for_each(|inode| visit(inode, None));

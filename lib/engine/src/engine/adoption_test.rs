@@ -70,3 +70,19 @@ fn late_delivery_never_removes_or_replaces_a_file_that_somebody_else_made() {
     assert_eq!(["a", "b", "c", "d"].map(|text| world.lookup(directory, text)), [Some(b), None, Some(c), Some(d)]);
     world.fsck();
 }
+
+#[test]
+fn delegation_passes_to_a_new_session_only_after_its_own_has_expired() {
+    let mut world = World::new();
+    let directory = world.dir(ROOT, "d");
+    let resume = Command::ResumeDelegation { directory };
+    assert_eq!(other(&mut world, resume.clone()), Reply::Refused(Errno::ESTALE));
+    world.run(Command::Adopt { directory });
+    assert_eq!(other(&mut world, resume.clone()), Reply::Refused(Errno::EBUSY));
+    world.lead(Command::Revoke { directory, holder: world.session });
+    assert_eq!(other(&mut world, resume.clone()), Reply::Refused(Errno::EBUSY));
+    world.lead(Command::ExpireSession { session: world.session });
+    assert_eq!(other(&mut world, Command::Adopt { directory }), Reply::Refused(Errno::EBUSY));
+    assert_eq!(other(&mut world, resume), Reply::Done);
+    world.fsck();
+}

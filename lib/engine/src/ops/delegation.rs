@@ -7,7 +7,7 @@
 use pando_types::command::{Create, NewNode, Rename, RenameMode};
 use pando_types::delegation::{Delivered, Delivery, LocalChange};
 use pando_types::limits::{CHANGES_PER_DELIVERY_MAX, INODES_PER_RESERVE_MAX};
-use pando_types::{Errno, FileKind, FileName, InodeId, ProjectId, Reply, SessionId};
+use pando_types::{Errno, FeatureLevel, FileKind, FileName, InodeId, ProjectId, Reply, SessionId};
 
 use super::commit::growth::{self, Part};
 use super::names::DentryPosition;
@@ -35,6 +35,14 @@ fn load<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<Option<Delegation>
     Ok(txn.inode(id)?.map(Inode::delegation).transpose()?.flatten())
 }
 
+/// The directory of a command that only its holder may send. A recall helps no other sender.
+fn own_directory<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<Head, OpError> {
+    match names::directory(txn, id) {
+        Err(OpError::Held { .. }) if txn.level() >= FeatureLevel::RESUMED_DELEGATIONS => Err(Errno::ESTALE.into()),
+        found => found,
+    }
+}
+
 /// Delegates an existing directory. ENOENT, ENOTDIR, EBUSY.
 pub(super) fn adopt<V: View>(txn: &mut Txn<'_, V>, session: SessionId, id: InodeId) -> Result<Reply, OpError> {
     let head = names::head(txn, id)?.ok_or(Errno::ENOENT)?;
@@ -43,7 +51,7 @@ pub(super) fn adopt<V: View>(txn: &mut Txn<'_, V>, session: SessionId, id: Inode
     }
     // The holder of a revoked delegation may still deliver.
     let has_holder = match load(txn, id)? {
-        Some(delegation) => txn.session_alive(delegation.holder)?,
+        Some(delegation) => super::session::may_return(txn, delegation.holder)?,
         None => false,
     };
     let is_plain = head.xattrs == 0 && head.flags & (DELEGATED | IS_FRAGMENT | IS_FRAGMENTED) == 0;
@@ -54,6 +62,20 @@ pub(super) fn adopt<V: View>(txn: &mut Txn<'_, V>, session: SessionId, id: Inode
     inode.head.flags |= DELEGATED | ADOPTED;
     inode.tail = Delegation::new(session).encode();
     Ok(Reply::Adopted(head.attr(id), txn.now()))
+}
+
+/// ENOENT, ESTALE (the directory has no delegation), EBUSY (its holder's session is still open).
+pub(super) fn resume<V: View>(txn: &mut Txn<'_, V>, session: SessionId, id: InodeId) -> Result<Reply, OpError> {
+    if !names::head(txn, id)?.ok_or(Errno::ENOENT)?.is_dir() {
+        return Err(Errno::ENOTDIR.into());
+    }
+    let mut delegation = load(txn, id)?.ok_or(Errno::ESTALE)?;
+    if delegation.holder != session && txn.session_alive(delegation.holder)? {
+        return Err(Errno::EBUSY.into());
+    }
+    delegation.holder = session;
+    txn.inode_mut(id)?.tail = delegation.encode();
+    Ok(Reply::Done)
 }
 
 /// Refuses a directory that another client has adopted. Call it before a change that needs only
@@ -73,7 +95,7 @@ pub(super) fn reserve<V: View>(
     id: InodeId,
     count: u32,
 ) -> Result<Reply, OpError> {
-    let head = names::directory(txn, id)?;
+    let head = own_directory(txn, id)?;
     if head.flags & DELEGATED == 0 || count == 0 || count > INODES_PER_RESERVE_MAX {
         return Err(Errno::ESTALE.into());
     }
@@ -95,7 +117,7 @@ pub(super) fn deliver<V: View>(
     delivery: &Delivery,
 ) -> Result<Reply, OpError> {
     let Delivery { directory, changes, last } = delivery;
-    let is_revoked = names::directory(txn, *directory)?.flags & DELEGATED == 0;
+    let is_revoked = own_directory(txn, *directory)?.flags & DELEGATED == 0;
     let mut delegation =
         load(txn, *directory)?.filter(|delegation| delegation.holder == session).ok_or(Errno::ESTALE)?;
     if changes.len() > CHANGES_PER_DELIVERY_MAX || !changes.iter().all(|delivered| is_within(*directory, delivered)) {

@@ -106,6 +106,11 @@ pub(super) fn kept_reply<V: View>(txn: &mut Txn<'_, V>, op: OpId, home: InodeId)
     Ok(txn.stored_reply(op)?.unwrap_or(Reply::Refused(Errno::ECANCELED)))
 }
 
+/// Whether a session is open, or has expired so recently that its client may come back.
+pub(super) fn may_return<V: View>(txn: &mut Txn<'_, V>, session: SessionId) -> Result<bool, EngineError> {
+    Ok(txn.session_alive(session)? || find_ended(txn, session)?.is_some_and(|ended| ended.keeps_replies(txn.now())))
+}
+
 fn find_ended<V: View>(txn: &Txn<'_, V>, session: SessionId) -> Result<Option<EndedSession>, EngineError> {
     let value = txn.get(&ended_session::key(txn.shard(), session))?;
     Ok(value.map(|value| EndedSession::decode(&value)).transpose()?)

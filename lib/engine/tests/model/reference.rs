@@ -258,6 +258,7 @@ impl Model {
             | Command::MarkProject { .. }
             | Command::Retag { .. }
             | Command::Adopt { .. }
+            | Command::ResumeDelegation { .. }
             | Command::Detach { .. }
             | Command::Purge { .. }
             | Command::Repack(_)

@@ -171,7 +171,7 @@ impl Command {
             LinkSlots { links, .. } => bookkeeping(Leader).plus_numbers(links.len()).since(3),
             Freeze { .. } => bookkeeping(AnyLeader).since(3),
             CloseSession { .. } | ExpireSession { .. } | SweepSessions { .. } => session_end(self),
-            Cancel { home } => bookkeeping(Client).at(*home).since(4),
+            Cancel { home } | ResumeDelegation { directory: home } => bookkeeping(Client).at(*home).since(4),
             Reclaim { inodes } => orphans(Leader, inodes),
             ForgetSegments { .. } | Unlog { .. } | AbandonSegments { .. } | LoseSegments { .. } => segment_list(self),
             Damage { inode, change } => damage(*inode, change).since(4),
@@ -215,7 +215,7 @@ impl Command {
             | RewindTime(_) | SetProjects(_) | MarkProject { .. } | Retag { .. } | RecallAllowance { .. }
             | GrantAllowance { .. } | NearQuota(_) | Adopt { .. } | Purge { .. } | Repack(_) | SetAccessKey { .. }
             | RecordUses { .. } | IndexUses { .. } | ExpireSession { .. } | Cancel { .. }
-            | Damage { .. } | AbandonSegments { .. } | LoseSegments { .. }
+            | Damage { .. } | ResumeDelegation { .. } | AbandonSegments { .. } | LoseSegments { .. }
             | Annotate { .. } | SkipSessions { .. } | CommitLogged(..) | Unlog { .. } | Declare { .. }
             | CommitGuarded(..)
             | EndGeneration | Freeze { .. } | Thaw { .. } | SweepSessions { .. } | LinkSlots { .. }
