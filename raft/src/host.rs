@@ -93,6 +93,11 @@ impl Host {
         self.log.failure().message()
     }
 
+    /// How long the log has waited for an fsync, while none has ended.
+    pub fn sync_stall(&self) -> std::time::Duration {
+        self.log.sync_stall()
+    }
+
     /// Starts the replica of `group` on this node, whose id is `node`. The replica resumes from its
     /// log. Without a log it is a founder and waits for [`Group::initialize`]; a replica of an
     /// existing group needs [`Host::join`] first.

@@ -18,6 +18,7 @@ mod reader;
 mod recent;
 pub(crate) mod records;
 mod rocks;
+mod stall;
 mod sync;
 mod synced_mark;
 
@@ -25,6 +26,7 @@ use std::io;
 use std::ops::{ControlFlow, Range};
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 pub use disk::{DiskBatch, DiskChange, DiskRecord, LogDisk, Synced, VisitRecord};
 pub(crate) use failure::LogFailure;
@@ -35,6 +37,7 @@ use pando_types::ShardId;
 pub(crate) use reader::Reader;
 use records::{Kind, decode_entry, decode_log_id, group_of, index_of, key};
 use rocks::RocksDisk;
+use stall::SyncStall;
 
 use crate::error::RaftError;
 use crate::options::RaftOptions;
@@ -47,6 +50,7 @@ const KEYS_END: [u8; 5] = [u8::MAX; 5];
 pub(crate) struct LogDb {
     disk: Arc<dyn LogDisk>,
     failure: Arc<LogFailure>,
+    stall: Arc<SyncStall>,
 }
 
 impl LogDb {
@@ -64,7 +68,11 @@ impl LogDb {
 
     /// The log on this disk. `name` identifies it in error messages.
     pub fn on(name: &Path, disk: Arc<dyn LogDisk>) -> LogDb {
-        LogDb { disk, failure: Arc::new(LogFailure::new(name)) }
+        LogDb { disk, failure: Arc::new(LogFailure::new(name)), stall: Arc::default() }
+    }
+
+    pub fn sync_stall(&self) -> Duration {
+        self.stall.time()
     }
 
     /// The record of the log's first failure.
@@ -84,7 +92,10 @@ impl LogDb {
     /// Reports to `waiter` once everything written before is on disk.
     fn sync_then(&self, waiter: Flushed) {
         let failure = self.failure.clone();
+        let stall = self.stall.clone();
+        stall.begin();
         self.disk.sync_then(Box::new(move |synced| {
+            stall.end();
             // After a failure every waiter gets the error, even if its own sync succeeds.
             let result = failure.check().and_then(|()| synced.map_err(|e| failure.record(&e)));
             waiter.io_completed(result);
