@@ -30,6 +30,7 @@ pub(crate) mod client_workers;
 pub(crate) mod clock_survey;
 mod damage_work;
 pub(crate) mod disk_space;
+mod forwarded;
 pub(crate) mod health;
 pub(crate) mod long_reads;
 pub(crate) mod mount_summaries;

@@ -5,13 +5,14 @@
 
 use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use futures::{FutureExt, TryFutureExt};
 use pando_engine::ReadError;
 use pando_engine::kv::any::AnyView;
 use pando_rpc::Handler;
 use pando_types::caller::Caller;
-use pando_types::request::{Answer, Ask, Request, RequestMessage, Response, ResponseMessage};
+use pando_types::request::{Answer, Ask, Forwarding, Request, RequestMessage, Response, ResponseMessage};
 use pando_types::shard_map::ClusterTag;
 use pando_types::{Errno, ErrorKind, FeatureLevel, FsError, SessionId, ShardId};
 use parking_lot::RwLock;
@@ -28,6 +29,7 @@ mod cluster;
 mod cluster_series;
 mod detached;
 mod file;
+mod forwarding;
 mod logged;
 mod monitor;
 mod mount_summary;
@@ -86,6 +88,16 @@ impl Service {
         collectors.of(shard)
     }
 
+    async fn forward(
+        &self,
+        caller: &Caller,
+        message: RequestMessage,
+        address: &str,
+        timeout: Duration,
+    ) -> Option<ResponseMessage> {
+        forwarding::forward(&*self.node().ok()?, caller, message, address, timeout).await
+    }
+
     async fn dispatch(&self, caller: &Caller, message: RequestMessage) -> Result<Response, FsError> {
         let (epoch, node) = (message.epoch, &*self.node()?);
         if let Some(panic) = node.supervisor().first_panic() {
@@ -119,7 +131,15 @@ impl Service {
 }
 
 impl Handler for Service {
-    async fn handle(&self, caller: Caller, message: RequestMessage) -> ResponseMessage {
+    async fn handle(&self, mut caller: Caller, mut message: RequestMessage) -> ResponseMessage {
+        if let Some(leg) = message.forwarding.take() {
+            if let Forwarding::To { address, timeout_ms } = &*leg {
+                let timeout = Duration::from_millis((*timeout_ms).into());
+                let answer = Box::pin(self.forward(&caller, message, address, timeout)).await;
+                return answer.unwrap_or_else(|| ResponseMessage::new(Err(Forwarding::failure())));
+            }
+            caller = forwarding::first_sender(caller, *leg);
+        }
         let (subject, node) = (scope::subject_of(&message.request), self.node().ok());
         let (carries_time, cluster) = (session::answer_carries_time(&message.request), message.cluster);
         // An older client has no use for them.

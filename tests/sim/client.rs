@@ -288,6 +288,7 @@ impl Client {
         };
         let (cluster, epoch, generation) = (self.map.cluster, self.map.epoch, self.generation);
         let message = RequestMessage {
+            forwarding: None,
             level: FeatureLevel::FIRST,
             cluster,
             epoch,

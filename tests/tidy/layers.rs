@@ -207,7 +207,7 @@ pub const LAYERS: &[Layer] = &[
         folder: "lib/rpc",
         imports: "tasks types",
         floors: &[
-            "pool",
+            "detours pool",
             "member_link",
             "server",
             "frame local transport",

@@ -145,6 +145,7 @@ impl ClusterConnection {
             user: None,
             request: request.into(),
             incarnation: self.router.incarnation(),
+            forwarding: None,
         }
     }
 

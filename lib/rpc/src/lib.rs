@@ -5,6 +5,7 @@
 //! ends. Without TLS a server listens only on the loopback interface, unless its owner allows more.
 
 mod deadline;
+mod detours;
 mod error;
 mod fault;
 mod frame;
@@ -20,6 +21,7 @@ mod tls;
 mod transport;
 
 pub use deadline::Deadline;
+pub use detours::{Detour, Detours};
 pub use error::RpcError;
 pub use fault::{Faults, Rates};
 pub use handler::Handler;

@@ -20,7 +20,7 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use pando_types::caller::{Caller, Peer, TenantId};
 use pando_types::limits::{CONNECTIONS_MAX, FRAME_BYTES_MAX, REQUESTS_PER_CONNECTION_MAX, SESSIONS_MAX};
-use pando_types::request::{ClusterRequest, Request, RequestMessage, ResponseMessage};
+use pando_types::request::{ClusterRequest, Forwarding, Request, RequestMessage, ResponseMessage};
 use pando_types::{
     Command, Envelope, Errno, ErrorKind, Format, FormatVersion, FsError, Generation, Release, SessionId, codec,
 };
@@ -316,7 +316,7 @@ impl<H: Handler> Connection<H> {
         if let Err(why) = self.authorize(&mut request) {
             return self.refuse(id, why);
         }
-        if let Err(error) = self.place.admit(role_needed(&request.request), &request) {
+        if let Err(error) = self.place.admit(role_needed(&request), &request) {
             self.acceptor.log_refusal(self.from, error.detail.clone());
             return self.answer(id, &ResponseMessage::new(Err(error)));
         }
@@ -333,11 +333,12 @@ impl<H: Handler> Connection<H> {
 
     /// Checks that the peer may send this request; the error is a sentence for its user.
     fn authorize(&self, request: &mut RequestMessage) -> Result<(), String> {
-        let needed = role_needed(&request.request);
+        let needed = role_needed(request);
         match self.identity {
             Identity::Role(own) if own >= needed => Ok(()),
             Identity::Role(_)
                 if self.peer.is_gateway
+                    && needed < Role::Node
                     && matches!(request.request, Request::Cluster(ClusterRequest::FindAccessKey(_))) =>
             {
                 Ok(())
@@ -347,7 +348,7 @@ impl<H: Handler> Connection<H> {
                 let (needed, own) = (needed.name(), tenant.as_deref().unwrap_or(own.name()));
                 Err(format!("this needs a certificate for {needed} (`pando cert`), and the one shown is for {own}"))
             }
-            Identity::Guest { .. } if matches!(request.request, Request::Status(_)) => {
+            Identity::Guest { .. } if request.forwarding.is_none() && matches!(request.request, Request::Status(_)) => {
                 // A guest must not advance the snapshot clock or speak for a session or user.
                 (request.generation, request.session, request.user) = (Generation::FIRST, SessionId::LEADER, None);
                 Ok(())
@@ -421,7 +422,11 @@ fn unknown_request() -> ResponseMessage {
 }
 
 /// The lowest role that may send a request. Calls within this process are not checked.
-fn role_needed(request: &Request) -> Role {
+fn role_needed(message: &RequestMessage) -> Role {
+    if let Some(Forwarding::From { .. }) = message.forwarding.as_deref() {
+        return Role::Node;
+    }
+    let request = &message.request;
     let gives_up_others_bytes =
         |change: &Envelope| matches!(change.command, Command::Stage { session, .. } if session != change.op.session);
     match request {

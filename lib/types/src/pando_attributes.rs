@@ -27,6 +27,8 @@ pub const SYNCED: &str = "pando.synced";
 pub const TIME: &str = "pando.time";
 /// A sentence if calls on the mount wait for a shard that is down, and otherwise empty.
 pub const OUTAGE: &str = "system.pando.outage";
+/// A line for each thing that calls on the mount wait for, with the time and the last error.
+pub const WAITS: &str = "system.pando.waits";
 /// The name of the mount's cache group. Absent if it has none.
 pub const CACHE_GROUP: &str = "pando.cache_group";
 /// `1` if a staging folder has yet to upload bytes of this file, or else `0`. On a directory: bytes

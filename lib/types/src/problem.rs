@@ -57,6 +57,9 @@ problem_kinds! {
     WorkerFailing "worker-failing",
     WorkerStalled "worker-stalled",
     ClientWorkerStuck "client-worker-stuck",
+    ClientWaiting "client-waiting",
+    DiskStalled "disk-stalled",
+    LinkDown "link-down",
     Other "other",
 }
 

@@ -7,7 +7,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::attr::Timestamp;
-use crate::caller::{Caller, TenantId, User};
+use crate::caller::{Caller, Peer, TenantId, User};
 use crate::codec::Since;
 use crate::command::Envelope;
 use crate::epoch::{Generation, Incarnation, MapEpoch};
@@ -167,6 +167,30 @@ pub struct RequestMessage {
     /// The incarnation in the sender's map. It counts only from a sender that names its cluster.
     #[serde(with = "Since::<3>")]
     pub incarnation: Incarnation,
+    #[serde(with = "Since::<4>")]
+    pub forwarding: Option<Box<Forwarding>>,
+}
+
+/// The two legs of a request that travels through another node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Forwarding {
+    To {
+        address: String,
+        timeout_ms: u32,
+    },
+    /// Only a node may send this.
+    From {
+        peer: Option<Peer>,
+        is_gateway: bool,
+        release: Release,
+    },
+}
+
+impl Forwarding {
+    /// The answer if the second leg has none. The request may have been carried out.
+    pub fn failure() -> FsError {
+        FsError::unavailable("the request cannot be forwarded")
+    }
 }
 
 impl RequestMessage {
@@ -181,6 +205,7 @@ impl RequestMessage {
             user: None,
             request: request.into(),
             incarnation: Incarnation::FIRST,
+            forwarding: None,
         }
     }
 

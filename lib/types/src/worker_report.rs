@@ -13,6 +13,7 @@ pub const WATCHDOG_INTERVAL: Duration = Duration::from_secs(5);
 /// A background worker that keeps failing, or does not finish its round.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StuckWorker {
+    /// Or the name of a dependency for which the client's calls wait.
     pub name: String,
     pub is_stalled: bool,
     pub age_seconds: u64,

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use pando_tasks::WorkerKind;
+use pando_tasks::{Dependency, WorkerKind};
 use pando_types::SessionId;
 use pando_types::worker_report::{StuckWorker, WATCHDOG_INTERVAL};
 use tokio::time::Instant;
@@ -25,6 +25,8 @@ pub(crate) struct ReportingClient {
 
 struct ClientReport {
     workers: BTreeMap<WorkerKind, StuckWorker>,
+    /// The seconds that calls have waited.
+    outages: BTreeMap<Dependency, u64>,
     received: Instant,
 }
 
@@ -40,11 +42,14 @@ impl ClientWorkers {
         if self.last_sweep.is_none_or(|last| now - last >= VALID_TIME) {
             self.sweep(now);
         }
+        let outages = BTreeMap::from_iter(Dependency::ALL.into_iter().filter_map(|dependency| {
+            Some((dependency, stuck.iter().find(|entry| entry.name == dependency.name())?.age_seconds))
+        }));
         let known = stuck.into_iter().filter_map(|worker| Some((WorkerKind::of_name(&worker.name)?, worker)));
         let workers = BTreeMap::from_iter(known);
         self.reports.remove(&client);
-        if !workers.is_empty() && self.reports.len() < CLIENTS_MAX {
-            self.reports.insert(client, ClientReport { workers, received: now });
+        if workers.len() + outages.len() > 0 && self.reports.len() < CLIENTS_MAX {
+            self.reports.insert(client, ClientReport { workers, outages, received: now });
         }
     }
 
@@ -70,19 +75,44 @@ impl ClientWorkers {
         }
         by_kind.values().map(|reports| describe(reports)).collect()
     }
+
+    /// A sentence for each dependency that clients wait for, which names the one that began first.
+    pub fn outages(&mut self, now: Instant) -> Vec<String> {
+        self.sweep(now);
+        Dependency::ALL.into_iter().filter_map(|dependency| self.describe_outage(dependency)).collect()
+    }
+
+    fn describe_outage(&self, dependency: Dependency) -> Option<String> {
+        let waiting =
+            self.reports.iter().filter_map(|(client, report)| Some((report.outages.get(&dependency)?, client)));
+        let (seconds, client) = waiting.clone().max()?;
+        let others = match waiting.count() {
+            1 => String::new(),
+            count => format!(", and {count} clients wait in all"),
+        };
+        let who = client.describe();
+        Some(format!("calls of {who} have waited for {dependency} for {seconds} s{others}; see that client's log"))
+    }
+}
+
+impl ReportingClient {
+    fn describe(&self) -> String {
+        let mut who = "a client".to_owned();
+        if self.session != SessionId::LEADER {
+            who = format!("session {}", self.session);
+        }
+        if !self.host.is_empty() {
+            who += &format!(" on {:?}", self.host);
+        }
+        who
+    }
 }
 
 fn describe(reports: &[(&ReportingClient, &StuckWorker)]) -> String {
     let (client, worker) = reports.iter().max_by_key(|(_, worker)| worker.age_seconds).expect("a kind has a report");
     let StuckWorker { name, is_stalled, age_seconds } = worker;
     let condition = if *is_stalled { "has not finished a round" } else { "has been failing" };
-    let mut who = "a client".to_owned();
-    if client.session != SessionId::LEADER {
-        who = format!("session {}", client.session);
-    }
-    if !client.host.is_empty() {
-        who += &format!(" on {:?}", client.host);
-    }
+    let who = client.describe();
     let others = match reports.len() {
         1 => String::new(),
         count => format!(", and is stuck in {count} clients in all"),

@@ -12,13 +12,15 @@ use dashmap::DashMap;
 use futures::future::BoxFuture;
 use pando_metrics::Wait;
 use pando_raft::{PeerAnswer, PeerError, Peers};
-use pando_rpc::RpcError;
 pub use pando_rpc::Transport;
+use pando_rpc::{Detour, Detours, RpcError};
+use pando_tasks::Supervisor;
 use pando_types::request::{Answer, Ask, FileRequest, RaftMessage, Request, RequestMessage, Response, ResponseMessage};
 use pando_types::shard_map::{ClusterTag, ShardMap};
-use pando_types::{ErrorKind, FsError, NodeId, ShardId};
+use pando_types::{ErrorKind, FeatureLevel, FsError, NodeId, ShardId};
 use tokio::time::Instant;
 
+use super::forwarded::ForwardedRequests;
 use crate::cluster::Cluster;
 
 /// The timeout of one request to another node.
@@ -30,6 +32,8 @@ const ROUND_PAUSE: Duration = Duration::from_millis(200);
 pub(crate) struct PeerClient {
     cluster: Arc<Cluster>,
     transport: Arc<dyn Transport>,
+    detours: Arc<Detours>,
+    pub forwarded: ForwardedRequests,
     /// The node that last answered as each shard's leader.
     leaders: DashMap<ShardId, NodeId>,
     /// Rotates the replica with which the search for a leader starts.
@@ -42,11 +46,27 @@ impl PeerClient {
     pub fn new(cluster: Arc<Cluster>, transport: Arc<dyn Transport>) -> PeerClient {
         PeerClient {
             cluster,
+            detours: Detours::new(transport.clone(), Supervisor::default()),
+            forwarded: ForwardedRequests::default(),
             transport,
             leaders: DashMap::new(),
             turn: AtomicUsize::new(0),
             suspects: Default::default(),
         }
+    }
+
+    pub fn detours(&self) -> Vec<Detour> {
+        self.detours.in_use()
+    }
+
+    /// Sends a message as it is, and never through another node.
+    pub async fn call_directly(
+        &self,
+        address: &str,
+        message: &RequestMessage,
+        timeout: Duration,
+    ) -> Result<ResponseMessage, RpcError> {
+        self.transport.call(address, message, timeout).await
     }
 
     pub fn take_suspects(&self) -> BTreeSet<NodeId> {
@@ -82,7 +102,7 @@ impl PeerClient {
     pub async fn send(&self, address: &str, request: impl Into<Request>) -> Result<ResponseMessage, RpcError> {
         let clock = &self.cluster.clock;
         let message = RequestMessage { generation: clock.generation(), ..self.message(request.into()) };
-        let answer = exchange(&self.cluster, &*self.transport, address, &message, ASK_TIMEOUT).await?;
+        let answer = exchange(&self.cluster, &*self.transport, &self.detours, address, &message, ASK_TIMEOUT).await?;
         // After an outage of shard 0 another node can be any number of generations ahead.
         clock.advance_to(answer.generation);
         Ok(answer)
@@ -172,8 +192,9 @@ impl Peers for PeerClient {
         let address = self.cluster.address_of(to).unwrap_or_else(|| address.to_owned());
         let (transport, message) = (self.transport.clone(), self.message(RaftMessage { shard: group, message }.into()));
         let cluster = self.cluster.clone();
+        let detours = self.detours.clone();
         Box::pin(async move {
-            match exchange(&cluster, &*transport, &address, &message, timeout).await {
+            match exchange(&cluster, &*transport, &detours, &address, &message, timeout).await {
                 Ok(answer) => answer.answer_to::<RaftMessage>().map_err(|error| PeerError::Unreachable(error.detail)),
                 Err(RpcError::TimedOut { .. }) => Err(PeerError::TimedOut),
                 Err(error) => Err(PeerError::Unreachable(error.to_string())),
@@ -187,6 +208,7 @@ impl Peers for PeerClient {
 async fn exchange(
     cluster: &Cluster,
     transport: &dyn Transport,
+    detours: &Arc<Detours>,
     address: &str,
     message: &RequestMessage,
     timeout: Duration,
@@ -194,8 +216,19 @@ async fn exchange(
     if let Err(error) = cluster.level.check() {
         return Ok(ResponseMessage::new(Err(error)));
     }
-    let answer = transport.call(address, message, timeout).await?;
+    let direct = || transport.call(address, message, timeout);
+    let answer = detours.call(address, message, timeout, direct, || forwarders(cluster)).await?;
     Ok(cluster.level.raise(answer.level).map_or_else(|error| ResponseMessage::new(Err(error)), |()| answer))
+}
+
+/// The addresses of the other nodes, if they can forward requests.
+fn forwarders(cluster: &Cluster) -> Vec<String> {
+    if cluster.level.present() < FeatureLevel::FORWARDING {
+        return Vec::new();
+    }
+    let map = cluster.map();
+    let others = map.iter().flat_map(|map| &map.nodes).filter(|node| node.id != cluster.node);
+    others.map(|node| node.address.clone()).collect()
 }
 
 /// Sends a request to the leader of shard 0, which is found through `seeds`. Retries until

@@ -21,6 +21,7 @@ async fn begin_and_drop(server: &MetadataServer, client: &Client, command: Comma
     let (cluster, generation) = (ClusterTag::UNKNOWN, Generation::FIRST);
     let request = ApplyChange::first_try(client.envelope(command));
     let message = RequestMessage {
+        forwarding: None,
         level: FeatureLevel::FIRST,
         cluster,
         epoch: client.epoch,

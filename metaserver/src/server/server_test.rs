@@ -93,6 +93,7 @@ impl Client {
     async fn ask_by(&self, epoch: MapEpoch, request: impl Into<Request>) -> Result<Response, FsError> {
         let cluster = ClusterTag::UNKNOWN;
         let message = RequestMessage {
+            forwarding: None,
             level: FeatureLevel::FIRST,
             cluster,
             epoch,

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::join_all;
 use pando_engine::read;
+use pando_rpc::Detour;
 use pando_types::problem::{ProblemKind, Problems};
 use pando_types::report::{NodeLevels, NodeReport, RootFigures, ShardFigures};
 use pando_types::shard_map::ShardMap;
@@ -15,6 +16,9 @@ use tokio::time::timeout;
 use super::{WAIT_MAX, snapshot_usage};
 use crate::node::LocalNode;
 use crate::replica::Replica;
+
+/// A busy disk takes a second or two.
+const SYNC_STALL_SECONDS_MIN: u64 = 5;
 
 struct LedShard {
     figures: ShardFigures,
@@ -69,6 +73,7 @@ pub(crate) async fn collect(node: &LocalNode, epoch: MapEpoch) -> NodeReport {
             Ok(Err(_)) | Err(_) => {}
         }
     }
+    add_partial_failures(node, &mut problems);
     problems.append(super::workers::problems(node));
     report.problems = problems.texts();
     report.problem_codes = problems.codes();
@@ -90,6 +95,7 @@ async fn read_led(node: &LocalNode, replica: &Replica) -> Result<LedShard, FsErr
         problems.add(ProblemKind::SoftQuotaExceeded, super::quotas::problems(&replica.summary().projects));
         problems.add(ProblemKind::WriteLimitIgnored, crate::qos::bandwidth::problems(node));
         problems.add(ProblemKind::ClientWorkerStuck, node.client_workers.lock().problems(tokio::time::Instant::now()));
+        problems.add(ProblemKind::ClientWaiting, node.client_workers.lock().outages(tokio::time::Instant::now()));
         problems.add(ProblemKind::BackupStalled, node.backup.problem());
         if node.cluster.map()?.backup.is_unaccepted {
             let text = "the cluster is restored, and frees no space until you run `pando backup accept`";
@@ -114,6 +120,25 @@ async fn read_led(node: &LocalNode, replica: &Replica) -> Result<LedShard, FsErr
     });
     let damaged_files = replica.read(|view| read::damaged_count(view, replica.shard)).await?;
     Ok(LedShard { figures: figures.await?, root, problems, damaged_files })
+}
+
+/// The faults of a node that still answers, after which the next failure may be an outage.
+fn add_partial_failures(node: &LocalNode, problems: &mut Problems) {
+    let id = node.id();
+    let seconds = node.host.sync_stall().as_secs();
+    if seconds >= SYNC_STALL_SECONDS_MIN {
+        let text =
+            format!("an fsync of node {id} has not ended for {seconds} s; check its disk, and stop no other node");
+        problems.push(ProblemKind::DiskStalled, text);
+    }
+    if let Some(Detour { to, via, age }) = node.peers.detours().into_iter().max_by_key(|detour| detour.age) {
+        let seconds = age.as_secs();
+        let text = format!(
+            "node {id} has reached {to} only through {via} for {seconds} s; repair the network, and stop no node"
+        );
+        problems.push(ProblemKind::LinkDown, text);
+    }
+    problems.add(ProblemKind::LinkDown, node.peers.forwarded.problem(id));
 }
 
 fn add_certificate(node: &LocalNode, report: &mut NodeReport, problems: &mut Problems) {

@@ -195,6 +195,7 @@ async fn read_from_one_node(shared: Round, address: String) -> (Vec<Event>, Vec<
         let (parent, name) = shared.at(number);
         let (cluster, generation) = (ClusterTag::UNKNOWN, Generation::FIRST);
         let message = RequestMessage {
+            forwarding: None,
             level: FeatureLevel::FIRST,
             cluster,
             epoch,

@@ -37,6 +37,7 @@ fn nested(levels: usize) -> Vec<u8> {
         codec::encode(
             Format::Message.newest(),
             &RequestMessage {
+                forwarding: None,
                 level: FeatureLevel::FIRST,
                 cluster,
                 epoch,

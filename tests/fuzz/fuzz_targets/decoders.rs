@@ -100,6 +100,7 @@ seed_with!(|| {
             user: None,
             request: request.into(),
             incarnation: Default::default(),
+            forwarding: None,
         };
         let result = if at % 2 == 0 { Ok(Response::ShardMap(map)) } else { Err(FsError::user(Errno::EIO)) };
         let response = ResponseMessage::new(result);

@@ -140,6 +140,22 @@ async fn certificate_role_limits_requests() {
 }
 
 #[tokio::test]
+async fn only_a_node_speaks_for_another_sender() {
+    let ca = Ca::new("ca");
+    let (_server, address) = serve(Access::Tls(ca.tls("node", spec(Role::Node)))).await;
+    let from = pando_types::request::Forwarding::From {
+        peer: None,
+        is_gateway: false,
+        release: pando_types::level::Release::CURRENT,
+    };
+    let message = RequestMessage { forwarding: Some(Box::new(from)), ..RequestMessage::unrouted(ListSchedules) };
+    for role in [Role::Client, Role::Admin, Role::Node] {
+        let pool = Pool::new().with_tls(Some(ca.tls("other", spec(role))));
+        assert_eq!(pool.call(&address, &message, LONG).await.unwrap().result.is_ok(), role == Role::Node);
+    }
+}
+
+#[tokio::test]
 async fn tls_mismatch_is_refused_with_its_reason() {
     let (ca, other) = (Ca::new("ca"), Ca::new("ca"));
     let third = Ca::new("another name");

@@ -346,7 +346,7 @@ formats! {
     Message "message" {
         2, level 2, since (0, 2, 0), until(0, 3, 0), b"\x02\0\0\x01\x02\0\0\x02\0";
         3, level 3, since (0, 3, 0), until(0, 5, 0), b"\x03\0\0\x01\x02\0\0\x02\0\0";
-        4, level 4, since (0, 4, 0), until(0, 5, 0), b"\x04\0\0\x01\x02\0\0\x02\0\0";
+        4, level 4, since (0, 4, 0), until(0, 5, 0), b"\x04\0\0\x01\x02\0\0\x02\0\0\0";
     }
     MemberMessage "message of a cache group" {
         1, level 3, since (0, 3, 0), until(0, 5, 0), b"\x01\x04\x03\x04";
