@@ -69,6 +69,11 @@ struct ReachedCluster {
 }
 
 impl ClusterArgs {
+    /// META, if it is written as a path.
+    pub fn named_path(&self) -> Option<&std::path::Path> {
+        self.meta.as_deref().filter(|meta| !meta.contains(':')).map(std::path::Path::new)
+    }
+
     /// For a verb that declares these arguments itself.
     pub fn new(meta: Option<String>, data: Option<PathBuf>, certificates: TlsFlag) -> ClusterArgs {
         ClusterArgs { meta, meta_flag: MetaFlag::default(), data, certificates }

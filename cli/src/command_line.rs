@@ -98,7 +98,7 @@ fn definition() -> clap::Command {
 /// Runs the chosen verb.
 pub fn run(cli: &Cli) -> anyhow::Result<ExitCode> {
     if works_through_mount(&cli.verb) {
-        crate::output::outage_notice::watch();
+        crate::output::outage_notice::watch(outage_wait_max(&cli.verb));
     }
     match &cli.verb {
         #[cfg(all(feature = "mount", feature = "server"))]
@@ -156,6 +156,15 @@ pub fn run(cli: &Cli) -> anyhow::Result<ExitCode> {
         Verb::Gc(args) => block_on(verbs::gc::run(args, cli.json)),
         Verb::Completions(args) => verbs::completions::run(args, definition()),
         Verb::ManPages(args) => verbs::man_pages::run(args, definition()),
+    }
+}
+
+fn outage_wait_max(verb: &Verb) -> std::time::Duration {
+    match verb {
+        // These are steps of a job.
+        Verb::Checkpoint(_) | Verb::Warm(_) => std::time::Duration::MAX,
+        Verb::Flush(args) => args.timeout,
+        _ => pando_client::RetryPolicy::default().deadline,
     }
 }
 

@@ -67,6 +67,10 @@ pub struct MountFlags {
     /// Do not record which jobs read and write in which directories, nor how many bytes are read
     #[arg(long, env = "PANDO_NO_LINEAGE")]
     no_lineage: bool,
+    /// How long a call waits for the metadata servers or the object store before it fails with EIO.
+    /// With a limit, an outage can lose data that `close` or `fsync` has not confirmed
+    #[arg(long, value_name = "TIME|forever", value_parser = outage_timeout, default_value = "forever", env = "PANDO_OUTAGE_TIMEOUT")]
+    outage_timeout: Duration,
     /// Map root to this user and group, like 1000:100; without a value, to nobody
     #[arg(long, value_name = "UID:GID", value_parser = user, num_args = 0..=1, require_equals = true,
         default_missing_value = NOBODY, env = "PANDO_ROOT_SQUASH", conflicts_with = "all_squash")]
@@ -111,6 +115,7 @@ impl MountFlags {
         Ok(MountSettings {
             client: self.client_config()?,
             options: self.mount_options(),
+            outage_timeout: self.outage_timeout,
             async_names: self.async_names,
             records_lineage: !self.no_lineage,
             has_socket: !self.no_socket,
@@ -179,6 +184,10 @@ fn duration(text: &str) -> Result<Duration, &'static str> {
         "forever" => Ok(Duration::MAX),
         _ => time::parse(text).map_err(|_| "write it like 90s, 10m or forever"),
     }
+}
+
+pub fn outage_timeout(text: &str) -> Result<Duration, &'static str> {
+    Some(duration(text)?).filter(|time| time.as_secs() >= 5).ok_or("give at least 5s, which an election may take")
 }
 
 impl RetryFlags {

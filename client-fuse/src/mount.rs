@@ -266,6 +266,17 @@ impl Mounted {
         crate::take_over::pause(&self.adapter, &self.mountpoint).await
     }
 
+    /// Runs `end` when this process can end without a loss. Written bytes go to the store first, or
+    /// else to the successor, which may have better credentials. The error says what is in the way.
+    pub async fn hand_over(&self, end: impl FnOnce()) -> Result<(), String> {
+        tokio::select! {
+            biased;
+            () = crate::take_over::wait_for_store_outage(&self.adapter) => {}
+            paused = self.pause() => return paused.map(|_paused| end()),
+        }
+        crate::take_over::end_with_buffers(&self.adapter, end).await
+    }
+
     /// The absolute path of the mount point.
     pub fn mountpoint(&self) -> &Path {
         &self.mountpoint

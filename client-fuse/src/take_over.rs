@@ -18,6 +18,7 @@ use nix::errno::Errno;
 use pando_client::StoredFiles;
 use pando_client::mount_state::MountState;
 use pando_client::time_scale::scaled;
+use pando_tasks::Dependency;
 use pando_types::InodeId;
 use pando_vfs::{InheritedInodes, KERNEL_ROOT, MountRestarts};
 use serde::{Deserialize, Serialize};
@@ -164,6 +165,23 @@ pub(crate) async fn pause(adapter: &Adapter, mountpoint: &Path) -> Result<Paused
         }
         sleep(RESUME_TIME).await;
     }
+}
+
+/// Completes when the written bytes cannot be stored, and the kernel can repeat the waiting calls.
+pub(crate) async fn wait_for_store_outage(adapter: &Adapter) {
+    let waits = adapter.fs.client().waits();
+    while !adapter.gate.kernel_resends() || waits.outages().iter().all(|outage| outage.dependency != Dependency::Store)
+    {
+        waits.next_failure().await;
+    }
+}
+
+/// Runs `end` while the mount's state has all written bytes. `end` must end the process.
+pub(crate) async fn end_with_buffers(adapter: &Adapter, end: impl FnOnce()) -> Result<(), String> {
+    let _gate = adapter.gate.close();
+    // The calls that do not wait for the store end meanwhile.
+    sleep(PAUSE_MAX / 2).await;
+    adapter.fs.client().hand_over_in_memory(end).map_err(|error| error.detail)
 }
 
 /// Gives each of fuser's threads a request, after which it stops at the gate.

@@ -11,6 +11,7 @@ mod batches;
 mod cache_group;
 mod config;
 mod handles;
+mod outages;
 mod project_list;
 mod projects;
 mod publishing;
@@ -30,7 +31,7 @@ use futures::future::BoxFuture;
 use pando_metaclient::mount_state::MountState;
 use pando_metaclient::report::{FullReport, ReportError};
 use pando_metaclient::{Meta, Moment, Pool, RecallRegistration, Renamed};
-use pando_segments::{Environment, Store};
+use pando_segments::Store;
 use pando_types::caller::User;
 use pando_types::command::{AttrChange, Create, NewNode, Rename, RenameMode, XattrMode};
 use pando_types::damage::is_withdrawn_name;
@@ -118,7 +119,7 @@ impl Client {
         config: ClientConfig,
         tenant: Option<TenantName>,
     ) -> BoxFuture<'_, Result<Client, FsError>> {
-        Client::connect_with_state(meta_addr, config, tenant, MountState::default(), CacheNeed::Required)
+        Client::connect_with_state(meta_addr, config, tenant, MountState::default(), CacheNeed::Required, None)
     }
 
     /// Like [`Client::connect_as`], for a mount that outlives its process. If `state` is inherited,
@@ -130,10 +131,13 @@ impl Client {
         tenant: Option<TenantName>,
         state: MountState,
         cache_need: CacheNeed,
+        outage_timeout: Option<Duration>,
     ) -> BoxFuture<'_, Result<Client, FsError>> {
         Box::pin(async move {
             let pool = config.local.clone().map_or_else(Pool::new, Pool::with_local).with_tls(config.tls.clone());
-            let meta = Meta::connect_with_state(pool.with_tenant(tenant), meta_addr, config.retry, state).await?;
+            let meta =
+                Meta::connect_with_state(pool.with_tenant(tenant), meta_addr, config.retry, state, outage_timeout)
+                    .await?;
             // A user who may not use the cluster is refused before any local folder is touched.
             meta.getattr(meta.root()).await?;
             if let Some(file) = &config.session_file {
@@ -145,10 +149,9 @@ impl Client {
                 buffers.local = open_cache(local, &info, cache_need)?;
             }
             if let Some(staging) = &config.staging {
-                buffers.staging = Some(StagingDisk::open(staging, &info.cluster, meta.mount_state()).await?);
+                buffers.staging = config::open_staging(staging, &info, meta.mount_state()).await?;
             }
-            let store = Store::connect(&info, Environment::of_process()).await;
-            let store = store.map_err(|e| FsError::unavailable(e.to_string()))?;
+            let store = config::open_store(&meta, &info).await?;
             Ok(Client::build(meta, store, &config, buffers))
         })
     }
@@ -342,6 +345,7 @@ impl Client {
     pub fn close(&self) -> BoxFuture<'_, Result<(), FsError>> {
         Box::pin(async move {
             self.check_no_panic()?;
+            self.waits().stop();
             let files = self.shared.files.shutdown().await;
             let names = self.namespace.flush().await;
             self.namespace.report_last_uses().await;

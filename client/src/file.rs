@@ -26,6 +26,7 @@ mod fencing;
 mod garbage;
 mod grants;
 pub(crate) mod handle;
+mod journal_records;
 pub(crate) mod losses;
 mod mapped;
 mod memory_wait;

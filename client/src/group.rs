@@ -20,6 +20,7 @@ mod progress;
 mod ranking;
 pub(crate) mod read;
 mod serve;
+mod slow_members;
 mod spread;
 mod staged;
 mod wire;
@@ -110,6 +111,7 @@ pub(crate) struct CacheGroup {
     /// When the rate of copies allows the next one.
     next_copy: Mutex<Instant>,
     counters: GroupCounters,
+    reference_rate: slow_members::ReferenceRate,
     supervisor: Supervisor,
     /// Ends all tasks of the group.
     pub(crate) stop: CancellationToken,
@@ -146,6 +148,7 @@ impl CacheGroup {
             staged_sessions: Mutex::default(),
             next_copy: Mutex::new(Instant::now()),
             counters: GroupCounters::default(),
+            reference_rate: Default::default(),
             supervisor,
             stop: CancellationToken::new(),
         });

@@ -9,6 +9,7 @@ mod grouped;
 pub(crate) mod metadata;
 mod objects;
 pub(crate) mod staging;
+mod store_waits;
 pub(crate) mod traffic;
 pub(crate) mod transfers;
 
@@ -30,6 +31,7 @@ use crate::segments::foreign::ForeignSegments;
 use crate::segments::metadata::SegmentMetadata;
 use crate::segments::objects::{read_blocks, rebuild_object};
 use crate::segments::staging::StagingArea;
+use crate::segments::store_waits::StoreWaits;
 use crate::segments::traffic::{Traffic, count};
 
 /// How many segments are remembered as stored. The files of one tree often share segments.
@@ -49,6 +51,7 @@ pub(crate) struct Segments {
     pub(crate) staging: Option<Arc<StagingArea>>,
     pub(crate) traffic: Arc<Traffic>,
     pub(crate) claims: Arc<SegmentClaims>,
+    store_waits: StoreWaits,
     group: Arc<OnceLock<Membership>>,
     foreign: Arc<ForeignSegments>,
     stored: Arc<Recent<SegmentId, ()>>,
@@ -69,13 +72,15 @@ impl Segments {
         metadata: Arc<dyn SegmentMetadata>,
         claims: Arc<SegmentClaims>,
     ) -> Segments {
+        let store_waits = StoreWaits::new(metadata.supervisor().waits().clone(), store.clone());
         Segments {
             store,
             staging,
             traffic,
             claims,
             group: Arc::default(),
-            foreign: Arc::new(ForeignSegments::new(metadata)),
+            foreign: Arc::new(ForeignSegments::new(metadata, store_waits.clone())),
+            store_waits,
             stored: Arc::new(Recent::new(STORED_REMEMBERED)),
             lost: Arc::new(Recent::new(LOST_REMEMBERED)),
         }
@@ -101,7 +106,7 @@ impl Segments {
     /// Makes a segment durable in the store.
     pub(crate) async fn put(&self, claim: &SegmentClaim, object: Vec<Bytes>) -> Result<(), SegmentError> {
         let length = object.iter().map(Bytes::len).sum();
-        self.store.put(claim.id, object).await?;
+        self.store_waits.retry(|| self.store.put(claim.id, object.clone())).await?;
         count(&self.traffic.stored, length);
         Ok(())
     }
@@ -147,12 +152,16 @@ impl Segments {
     }
 
     async fn fetch_stored(&self, read: &SegmentRead) -> Result<(u64, Bytes), SegmentError> {
+        let begun = Instant::now();
         let found = if read.segment.is_foreign() {
             Box::pin(self.foreign.read_around(read.segment, read.range.clone())).await?
         } else {
-            read_blocks(&self.store, read).await?
+            self.store_waits.retry(|| read_blocks(&self.store, read)).await?
         };
         count(&self.traffic.fetched, found.1.len());
+        if let Some(group) = self.group() {
+            group.note_transfer(found.1.len(), begun.elapsed());
+        }
         Ok(found)
     }
 
@@ -165,7 +174,7 @@ impl Segments {
                 object => return object,
             }
         }
-        let object = rebuild_object(&self.store, id).await?;
+        let object = self.store_waits.retry(|| rebuild_object(&self.store, id)).await?;
         count(&self.traffic.fetched, object.iter().map(Bytes::len).sum());
         Ok(object)
     }
@@ -218,7 +227,7 @@ impl Segments {
         if id.is_foreign() || id.is_logged() || self.stored.find(&id).is_some() {
             return Ok(true);
         }
-        match self.store.read(id, 0..1).await {
+        match self.store_waits.retry(|| self.store.read(id, 0..1)).await {
             Ok(_) => self.stored.insert(id, ()),
             Err(SegmentError::Missing { .. }) => return Ok(false),
             Err(error) => return Err(error),
@@ -234,7 +243,7 @@ impl Segments {
         let begun = Instant::now();
         while begun.elapsed() < self.store.visibility_delay() {
             tokio::time::sleep(APPEAR_INTERVAL).await;
-            match Box::pin(self.store.read(id, 0..1)).await {
+            match Box::pin(self.store_waits.retry(|| self.store.read(id, 0..1))).await {
                 Err(SegmentError::Missing { .. }) => {}
                 read => return read.map(|_| true),
             }

@@ -14,6 +14,7 @@ mod machine;
 mod members;
 mod ordered_calls;
 mod page_bases;
+mod pauses;
 mod private_files;
 mod publishing;
 mod publishing_races;
@@ -48,6 +49,15 @@ fn scenario(name: &str) -> Scenario {
         "row_requests" | "mapped_rows" | "silent_rank" | "own_bases" | "pinned_bases" => outages,
         "late_delivery" | "late_pages" | "late_claim" => outages,
         "rows" => Scenario { faults: Fault::METADATA_OUTAGES.to_vec(), ..outages },
+        "pauses" => Scenario { waits: true, forbids_async_close: true, ..outages },
+        "day" => Scenario { faults: vec![Fault::DayOfSilence], rounds: 1, ..scenario("pauses") },
+        "broken_links" => {
+            Scenario { faults: vec![Fault::BrokenLink], rounds: 3, needs_three_nodes: true, ..scenario("pauses") }
+        }
+        "crashed_logs" => {
+            let crashes = [Fault::Crash, Fault::Crash, Fault::Crash, Fault::LateSuccessor, Fault::ReplacementInMemory];
+            Scenario { faults: [&crashes, &crashes, Fault::OUTAGES].concat(), rounds: 12, ..scenario("pauses") }
+        }
         "hours" => Scenario { faults: vec![Fault::HoursOfSilence], rounds: 1, ..all },
         "level_3" => Scenario { level: Some(FeatureLevel(3)), ..all },
         "all" | "ordered_with_faults" => all,
@@ -70,8 +80,13 @@ fn scenario(name: &str) -> Scenario {
 }
 
 pub async fn run_scenario(name: &str, world: Arc<World>) {
-    let job = Job::start(world, scenario(name)).await;
+    let job = match name.strip_prefix("waiting_") {
+        Some(name) => Job::start(world, Scenario { waits: true, ..scenario(name) }).await,
+        None => Job::start(world, scenario(name)).await,
+    };
     match name {
+        "pauses" | "day" | "broken_links" => return run_under_faults(&job, pauses::Ranks::default().train(&job)).await,
+        "crashed_logs" => return run_under_faults(&job, pauses::keep_logs(&job, pauses::open_logs(&job).await)).await,
         "ordered" => return ordered_calls::run_without_faults(&job).await,
         "ordered_with_faults" => {
             run_under_faults(&job, job.repeat(|| ordered_calls::write_in_turns(&job))).await;
@@ -113,6 +128,10 @@ pub async fn run_scenario(name: &str, world: Arc<World>) {
         job.unmount().await;
         return job.check_nothing_leaks().await;
     }
+    run_all_programs(job).await;
+}
+
+async fn run_all_programs(job: Job) {
     let logs = Logs::create(&job).await;
     let journals = Journals::create(&job).await;
     let registers = Registers::create(&job).await;
@@ -283,4 +302,29 @@ fn mapped_pages_of_a_frozen_machine_do_not_overwrite_a_newer_write() {
 #[test]
 fn stat_at_a_new_leader_waits_for_the_claims_of_writers() {
     run_seeds("writers/late_claim", 2);
+}
+
+#[test]
+fn outages_fail_no_call_and_lose_no_name() {
+    run_seeds("writers/pauses", 8);
+}
+
+#[test]
+fn outage_of_a_day_fails_no_call() {
+    run_seeds("writers/day", 2);
+}
+
+#[test]
+fn calls_go_on_while_a_link_is_broken() {
+    run_seeds("writers/broken_links", 4);
+}
+
+#[test]
+fn logs_lose_no_line_in_crashes_of_their_mounts() {
+    run_seeds("writers/crashed_logs", 6);
+}
+
+#[test]
+fn acknowledged_data_appears_once_on_mounts_that_wait() {
+    run_seeds("writers/waiting_all", 4);
 }

@@ -27,7 +27,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
         "Memory and caches",
         &["memory_max", "memory_log", "cache_memory", "local_cache", "local_cache_size", "no_passthrough", "no_cache"],
     ),
-    ("Writing", &["staging", "staging_size", "staged", "sync_names", "async_names", "async_close"]),
+    ("Writing", &["staging", "staging_size", "staged", "sync_names", "async_names", "async_close", "outage_timeout"]),
     ("Access", &["tls", "tenant", "root_squash", "all_squash", "no_socket", "no_lineage", "options"]),
     ("Network", &["listen", "advertise", "allow_remote", "s3"]),
     ("Object store", &["object_store", "s3_endpoint"]),

@@ -24,7 +24,7 @@ pub struct FlushArgs {
     /// Time limit
     #[arg(long, alias = "time-max", value_name = "TIME", value_parser = time::parse_limit)]
     #[arg(default_value = "1h", env = "PANDO_FLUSH_TIMEOUT")]
-    timeout: Duration,
+    pub timeout: Duration,
     /// Wait for all data that the mount of PATH has staged so far, without listing any files
     #[arg(long, env = "PANDO_FLUSH_THIS_MOUNT")]
     this_mount: bool,

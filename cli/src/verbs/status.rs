@@ -27,10 +27,12 @@ pub struct StatusArgs {
 }
 
 pub async fn run(args: &StatusArgs, as_json: bool) -> anyhow::Result<ExitCode> {
-    let (address, report) = match args.cluster.route()? {
-        ClusterRoute::Direct(cluster) => cluster.report().await?,
-        ClusterRoute::Mount(relay) => relay.report()?,
+    let answer = match args.cluster.route()? {
+        ClusterRoute::Direct(cluster) => cluster.report().await,
+        ClusterRoute::Mount(relay) => relay.report(),
     };
+    let (address, report) = answer.inspect_err(|_| args.cluster.named_path().into_iter().for_each(report_waits))?;
+    report_waiting_mounts(&report.mount.cluster);
     let mut value = as_value(&address, &report);
     let mut text = as_text(&address, &report);
     let (lines, values): (Vec<String>, Vec<Value>) = restarted_mounts(&report.mount.cluster).into_iter().unzip();
@@ -66,6 +68,24 @@ fn restarted_mounts(cluster: &str) -> Vec<(String, Value)> {
 #[cfg(not(feature = "mount"))]
 fn restarted_mounts(_cluster: &str) -> Vec<(String, Value)> {
     Vec::new()
+}
+
+/// Names this host's mounts whose calls wait. They may be unable to tell the servers.
+#[cfg(feature = "mount")]
+fn report_waiting_mounts(cluster: &str) {
+    let mounts = pando_mount_keeper::keeper::control::summaries().into_iter();
+    for mount in mounts.filter(|mount| mount.cluster == cluster) {
+        report_waits(std::path::Path::new(&mount.point));
+    }
+}
+
+#[cfg(not(feature = "mount"))]
+fn report_waiting_mounts(_cluster: &str) {}
+
+fn report_waits(point: &std::path::Path) {
+    for wait in pando_workflows::mount_status::waits(point) {
+        output::report(&format!("on {}, {wait}", point.display()));
+    }
 }
 
 fn health(report: &FullReport) -> &'static str {

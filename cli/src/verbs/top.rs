@@ -8,7 +8,8 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use pando_workflows::mount_status::MetricSample;
+use pando_tasks::Dependency;
+use pando_workflows::mount_status::{MetricSample, figure};
 use serde_json::{Number, json};
 
 use crate::cluster::ClusterArgs;
@@ -118,6 +119,13 @@ impl Interval<'_> {
     }
 }
 
+fn outages(now: &MetricSample) -> impl Iterator<Item = (&'static str, String)> {
+    Dependency::ALL.into_iter().filter_map(|dependency| {
+        let seconds = figure(now, &format!("{}_outage_seconds", dependency.name()));
+        (seconds > 0.0).then(|| ("calls wait for", format!("{dependency}, for {seconds:.0} s")))
+    })
+}
+
 fn show(before: &MetricSample, now: &MetricSample, time: Duration) -> output::Text {
     let number = |name: &str| now.get(name).and_then(Number::as_u64).unwrap_or(0);
     let bytes = |name: &str| size::show(number(name));
@@ -151,6 +159,7 @@ fn show(before: &MetricSample, now: &MetricSample, time: Duration) -> output::Te
         ("free for programs", bytes("host_available_bytes")),
         ("control group", group),
     ];
+    rows.extend(outages(now));
     if now.contains_key("cache_group_members") {
         let [members, failed] = ["cache_group_members", "cache_group_failed_members"].map(number);
         let per_byte = |missed: f64, read: f64| if read > 0.0 { missed / read } else { 0.0 };

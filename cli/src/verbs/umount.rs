@@ -15,7 +15,7 @@ pub struct UmountArgs {
     #[arg(value_name = "DIR")]
     mountpoint: PathBuf,
     /// Unmount even if the mount is busy or closed files cannot be stored. Open files keep working
-    /// until they are closed; unsaved data may be lost
+    /// until they are closed, except in an outage; unsaved data may be lost
     #[arg(long)]
     force: bool,
     /// Time to wait until the mount's process has ended

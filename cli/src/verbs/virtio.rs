@@ -48,6 +48,11 @@ pub struct VirtioArgs {
     /// interrupt the wait itself
     #[arg(long, value_name = "TIME", default_value = "300", env = "PANDO_LOCK_WAIT", value_parser = lock_wait)]
     lock_wait: Duration,
+    /// How long a guest waits for the metadata servers or the object store before the call fails
+    /// with EIO
+    #[arg(long, value_name = "TIME|forever", default_value = "forever", env = "PANDO_OUTAGE_TIMEOUT")]
+    #[arg(value_parser = crate::mount_flags::outage_timeout)]
+    outage_timeout: Duration,
     /// Memory limit for file data buffers, like 2G; at least 64M [default: 2% of the memory,
     /// between 512M and 16G, but at most a quarter of it]
     #[arg(long, value_name = "SIZE", value_parser = memory, env = "PANDO_MEMORY_MAX")]
@@ -90,6 +95,7 @@ impl VirtioArgs {
             guest: GuestOptions { directory: directory.into(), squash, cache_time: self.cache },
             cache_group: self.group.config(),
             lock_wait: self.lock_wait,
+            outage_timeout: self.outage_timeout,
             device_verb: "virtio-device",
         })
     }

@@ -2,8 +2,12 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
-use pando_metaclient::{Local, RetryPolicy, Tls};
+use pando_metaclient::mount_state::MountState;
+use pando_metaclient::{Local, Meta, RetryPolicy, Tls};
+use pando_segments::{Environment, Store};
+use pando_tasks::Dependency;
 use pando_types::FsError;
 use pando_types::request::MountInfo;
 
@@ -12,7 +16,10 @@ use crate::cache::local::{DiskCache, LocalCache};
 use crate::file::{BUFFER_BYTES_MIN, Buffers};
 use crate::memory::host::{HostSampler, SampleLog};
 use crate::memory::pressure::{self};
-use crate::segments::staging::Staging;
+use crate::segments::staging::{Staging, StagingDisk};
+
+/// The pause of a successor that cannot open the store.
+const STORE_PAUSE: Duration = Duration::from_secs(1);
 
 /// Settings of a client.
 #[derive(Debug, Clone, Default)]
@@ -66,6 +73,38 @@ pub(super) fn open_cache(
         (Err(error), CacheNeed::Optional) => {
             tracing::warn!(%folder, %error, "the mount goes on without its local cache");
             Ok(None)
+        }
+    }
+}
+
+/// A failed staging disk must not end a running mount. Its segments stay registered as staged.
+pub(super) async fn open_staging(
+    config: &Staging,
+    info: &MountInfo,
+    state: &MountState,
+) -> Result<Option<StagingDisk>, FsError> {
+    match StagingDisk::open(config, &info.cluster, state).await {
+        Err(error) if state.is_inherited() => {
+            tracing::error!("{}; the mount goes on without it until `pando mount --replace`", error.detail);
+            StagingDisk::leave_to_successor(state);
+            Ok(None)
+        }
+        opened => opened.map(Some),
+    }
+}
+
+/// A successor needs no answer from a bucket, and waits for a directory.
+pub(super) async fn open_store(meta: &Meta, info: &MountInfo) -> Result<Store, FsError> {
+    let mut wait = meta.supervisor().waits().begin(Dependency::Store);
+    loop {
+        let opened = if meta.mount_state().is_inherited() {
+            Store::reconnect(info, Environment::of_process()).await
+        } else {
+            Store::connect(info, Environment::of_process()).await
+        };
+        match opened {
+            Err(error) if wait.note_failure(&error) => tokio::time::sleep(STORE_PAUSE).await,
+            opened => return opened.map_err(|error| FsError::unavailable(error.to_string())),
         }
     }
 }

@@ -11,6 +11,7 @@ use pando_metaclient::mount_state::MountState;
 use pando_types::{FsError, Reply};
 
 use super::Client;
+use crate::file::handle::HandleId;
 use crate::file::take_over::{InheritedHandle, StoredFiles};
 
 #[doc(hidden)]
@@ -75,5 +76,23 @@ impl Client {
     /// end without a loss. Nothing may be written meanwhile. Safe to cancel.
     pub fn hand_over(&self) -> BoxFuture<'_, Result<StoredFiles, FsError>> {
         Box::pin(self.shared.files.hand_over())
+    }
+
+    /// Copies all written bytes into the mount's state, and runs `end` while no file can change.
+    /// It needs neither the servers nor the store. `end` must end the process.
+    pub fn hand_over_in_memory<T>(&self, end: impl FnOnce() -> T) -> Result<T, FsError> {
+        self.shared.files.hand_over_in_memory(end)
+    }
+
+    /// Names the kernel's request for the next write of an appending handle.
+    pub fn begin_append(&self, handle: HandleId, request: u64) {
+        if let Ok(handle) = self.shared.files.handle(handle) {
+            handle.append_request.store(request, std::sync::atomic::Ordering::Relaxed);
+        }
+    }
+
+    /// The bytes that a predecessor has appended for this request, if it has.
+    pub fn appended_earlier(&self, handle: HandleId, request: u64) -> Option<u32> {
+        self.shared.files.appended_earlier(handle, request)
     }
 }

@@ -5,18 +5,25 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use pando_tasks::OutageWaits;
+
 use crate::file::Files;
 use crate::memory::budget::{Budget, MemoryGrant, MemoryTimeout, Purpose};
 
 impl Files {
-    /// Takes memory from the budget. Fails if no slow transfer made progress during `wait`.
+    /// Takes memory from the budget. Fails if no slow transfer made progress during `wait`, and no
+    /// call waited for the end of an outage.
     pub(super) async fn take_memory(
         &self,
         purpose: Purpose,
         bytes: u64,
         wait: Duration,
     ) -> Result<MemoryGrant, MemoryTimeout> {
-        take(&self.budget, purpose, bytes, wait, || self.segments.store.slow_progress()).await
+        take(&self.budget, purpose, bytes, wait, || self.segments.store.slow_progress() + self.waits().failures()).await
+    }
+
+    pub(crate) fn waits(&self) -> &OutageWaits {
+        self.workers.supervisor().waits()
     }
 }
 

@@ -7,11 +7,21 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use pando_metrics::{CLIENT, Page, STORE};
+use pando_tasks::Dependency;
 
 use crate::file::Files;
 use crate::segments::traffic::Traffic;
 
 const STALLED_HELP: &str = "Time in the last 2 s in which a task of the host waited for memory";
+const OUTAGE_GAUGES: [(Dependency, &str, &str); 3] = [
+    (Dependency::Metadata, "metadata_outage_seconds", "How long calls have been waiting for the metadata servers"),
+    (Dependency::Store, "store_outage_seconds", "How long calls have been waiting for the object store"),
+    (
+        Dependency::StagedData,
+        "staged_data_outage_seconds",
+        "How long reads have been waiting for another machine's upload",
+    ),
+];
 
 impl Files {
     /// See [`crate::Client::metrics`].
@@ -65,6 +75,11 @@ impl Files {
             page.number(name, help, value);
         }
         page.seconds("host_stalled_seconds", STALLED_HELP, Duration::from_millis(host.stalls.some_ms));
+        let outages = self.waits().outages();
+        for (dependency, name, help) in OUTAGE_GAUGES {
+            let outage = outages.iter().find(|outage| outage.dependency == dependency);
+            page.seconds(name, help, outage.map_or(Duration::ZERO, |outage| outage.age));
+        }
         self.segments.staging.iter().for_each(|staging| staging.add_metrics(page));
         self.segments.group().iter().for_each(|group| group.add_metrics(page));
         CLIENT.add_to(page);

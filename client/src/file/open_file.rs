@@ -2,7 +2,7 @@
 //!
 //! Invariants: the state is never locked across an await, and at most one commit is in progress.
 
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use pando_metaclient::mount_state::{MountState, Saved, StateKind, StateRecord};
@@ -14,11 +14,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::cache::admission::Admission;
 use crate::cache::local::{ContentId, LocalCopy, PartialCopy};
+use crate::file::journal_records::{JournalRecords, SavedEntry};
 use crate::file::losses::Losses;
 use crate::file::pinned::PinnedSegments;
 use crate::file::read::prefetch::ReadStreams;
 use crate::file::state::FileState;
-use crate::file::state::phase::Fencing;
+use crate::file::state::journal::Replay;
+use crate::file::state::phase::{AcceptedAppend, Fencing};
 use crate::file::state::strides::Strides;
 use crate::file::state::uncommitted::{StoredChanges, UncommittedSummary};
 
@@ -101,6 +103,9 @@ struct FileRecord {
     fencing: Option<Fencing>,
     pages_record: StateRecord,
     version_of_pages: Option<u64>,
+    journal: JournalRecords,
+    append_record: StateRecord,
+    last_append: Option<AcceptedAppend>,
     /// The record no longer follows the state: the file is closed, or being handed over.
     is_final: bool,
 }
@@ -137,6 +142,15 @@ impl OpenFile {
         }
     }
 
+    /// Keeps a journal, if the mount can have a successor. `mount_bytes` counts all journals.
+    pub(crate) fn with_journal(mut self, mount_bytes: &Arc<AtomicU64>) -> OpenFile {
+        if self.mount_state.is_enabled() {
+            self.state.get_mut().enable_journal(self.mount_state.first_number());
+            self.record.get_mut().journal = JournalRecords::new(mount_bytes.clone());
+        }
+        self
+    }
+
     /// Looks at the state, without a step.
     pub(crate) fn query<T>(&self, look: impl FnOnce(&FileState) -> T) -> T {
         look(&self.lock())
@@ -154,15 +168,77 @@ impl OpenFile {
             };
         }
         if self.mount_state.is_enabled() {
-            let summary = state.uncommitted();
             let mut record = self.record.lock();
-            self.save_fencing(&mut record, state.fencing_to_save());
-            self.save_pages(&mut record, state.version_of_pages());
-            if summary != record.summary && !record.is_final {
-                self.save(&mut record, summary, None);
+            if self.save_entries(&mut record, &mut state) && record.journal.is_full() {
+                state.end_journal();
             }
+            self.save_step(&mut record, &state);
         }
         result
+    }
+
+    /// Returns whether there were any. They count only once the summary names them.
+    fn save_entries(&self, record: &mut FileRecord, state: &mut FileState) -> bool {
+        let mut has_any = false;
+        for (number, entry) in state.take_journal_entries() {
+            record.journal.add(&self.mount_state, SavedEntry { inode: self.inode, number, entry });
+            has_any = true;
+        }
+        has_any
+    }
+
+    fn save_step(&self, record: &mut FileRecord, state: &FileState) {
+        let summary = state.uncommitted();
+        // A successor must never find changes without their fence.
+        if let fencing @ Some(_) = state.fencing_to_save() {
+            self.save_fencing(record, fencing);
+        }
+        self.save_pages(record, state.version_of_pages());
+        if summary != record.summary && !record.is_final {
+            self.save(record, summary, None);
+        }
+        self.save_fencing(record, state.fencing_to_save());
+        // Until here, the journal's last entry names this append.
+        if let Some(append) = state.last_append()
+            && record.last_append.replace(append) != Some(append)
+        {
+            self.mount_state.save(&mut record.append_record, || append);
+        }
+        record.journal.remove_below(state.journal_header().map_or(u64::MAX, |header| header.first));
+    }
+
+    pub(crate) fn has_long_journal(&self) -> bool {
+        self.record.lock().journal.needs_commit()
+    }
+
+    /// Copies all uncommitted bytes into the journal, and keeps every other thread from the file.
+    /// `None` if the file cannot have a journal now.
+    pub(crate) fn freeze_in_journal(&self) -> Option<MutexGuard<'_, FileState>> {
+        let mut state = self.lock();
+        state.restart_journal(u64::MAX);
+        let mut record = self.record.lock();
+        self.save_entries(&mut record, &mut state);
+        self.save_step(&mut record, &state);
+        (state.is_clean() || state.journal_header().is_some()).then_some(state)
+    }
+
+    /// Continues the journal of a predecessor, whose entries are in order.
+    pub(crate) fn replay(
+        &self,
+        (summary, summary_record): (UncommittedSummary, StateRecord),
+        saved: Vec<(SavedEntry, StateRecord)>,
+        context: Replay<'_>,
+    ) {
+        let mut state = self.lock();
+        let mut record = self.record.lock();
+        record.summary = Some(summary);
+        record.record = summary_record;
+        let mut entries = Vec::with_capacity(saved.len());
+        for (saved, entry_record) in saved {
+            record.journal.inherit(&saved, entry_record);
+            entries.push(saved.entry);
+        }
+        state.replay(summary.journal().expect("the file has a journal"), entries, context);
     }
 
     fn save_fencing(&self, record: &mut FileRecord, fencing: Option<Fencing>) {
@@ -200,7 +276,7 @@ impl OpenFile {
         let state = self.lock();
         let Some(stored) = state.stored_changes() else { return false };
         let mut record = self.record.lock();
-        self.save(&mut record, state.uncommitted(), Some(stored));
+        self.save(&mut record, state.uncommitted().map(UncommittedSummary::without_journal), Some(stored));
         record.is_final = true;
         true
     }
@@ -218,7 +294,9 @@ impl OpenFile {
     pub(crate) fn inherit(&self, record: StateRecord, restore: impl FnOnce(&mut FileState)) {
         self.with(|state| {
             restore(state);
-            *self.record.lock() = FileRecord { record, summary: state.uncommitted(), ..FileRecord::default() };
+            let mut own = self.record.lock();
+            own.record = record;
+            own.summary = state.uncommitted();
         });
     }
 

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use ahash::RandomState;
 use dashmap::{DashMap, DashSet};
 use pando_metaclient::clock::now;
-use pando_metaclient::mount_state::MountState;
+use pando_metaclient::mount_state::{MountState, StateRecord};
 use pando_tasks::WorkerGroup;
 use pando_types::{Attr, Errno, FileKind, FileRange, FsError, InodeId, SessionId};
 use parking_lot::{Mutex, MutexGuard};
@@ -34,6 +34,7 @@ use crate::file::read::chunks::ChunkCache;
 use crate::file::read::neighbours::Neighbours;
 use crate::file::state::FileState;
 use crate::file::state::page_copies::PageCopies;
+use crate::file::state::phase::AcceptedAppend;
 use crate::memory::budget::Budget;
 use crate::memory::pressure::{Level, MemorySignals};
 use crate::segments::Segments;
@@ -106,6 +107,10 @@ pub(crate) struct Files {
     pub(super) has_unclaimed: AtomicBool,
     /// Each task that claims changes has a receiver.
     pub(super) running_claims: watch::Sender<()>,
+    /// The size of all files' journals.
+    pub(super) journal_bytes: Arc<AtomicU64>,
+    /// The last append that a predecessor has accepted through each handle.
+    pub(super) earlier_appends: DashMap<HandleId, (AcceptedAppend, StateRecord)>,
     /// See [`crate::Client::wait_for_write_leases`].
     pub(crate) waits_for_leases: AtomicBool,
     /// True once the client closes. Each write of mapped pages has a receiver.
@@ -197,6 +202,7 @@ impl Files {
             state.large_blocks_from = FAR_SMALL_BLOCKS_UNTIL;
         }
         OpenFile::new(inode, state, self.uncommitted.clone(), self.mount_state.clone(), self.losses.clone())
+            .with_journal(&self.journal_bytes)
     }
 
     async fn empty(self: &Arc<Self>, file: &Arc<OpenFile>, kill_privileges: bool) -> Result<(), FsError> {
@@ -252,6 +258,9 @@ impl Files {
         };
         let file = handle.file.clone();
         let inode = file.inode;
+        if handle.mode.append {
+            self.earlier_appends.remove(&id);
+        }
         if handle.mode.write {
             file.with(|state| state.writers -= 1);
         }
@@ -381,6 +390,12 @@ impl Files {
     /// Whether any file has something to commit.
     pub(crate) fn any_uncommitted(&self) -> bool {
         self.uncommitted.load(Ordering::Relaxed) > 0
+    }
+
+    /// Like [`Self::any_uncommitted`], without the files that have lost their changes or name.
+    pub(crate) fn any_unsaved(&self) -> bool {
+        let is_saveable = |state: &FileState| !state.is_clean() && !state.is_abandoned();
+        self.table.uncommitted().iter().any(|file| file.query(is_saveable) && !self.table.is_orphan(file.inode))
     }
 
     /// See [`crate::Client::usage`].

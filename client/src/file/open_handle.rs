@@ -21,6 +21,8 @@ pub(crate) struct FileHandle {
     /// Where its reads and writes are counted for Data Insight.
     pub(crate) uses: OnceLock<Arc<UseCounter>>,
     has_written: AtomicBool,
+    /// See [`crate::Client::begin_append`]. It is 0 without a kernel.
+    pub(crate) append_request: AtomicU64,
 }
 
 impl FileHandle {
@@ -35,6 +37,7 @@ impl FileHandle {
             reported,
             uses: OnceLock::new(),
             has_written: AtomicBool::new(false),
+            append_request: AtomicU64::new(0),
         }
     }
 

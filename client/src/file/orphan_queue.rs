@@ -4,6 +4,7 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use pando_metaclient::mount_state::{MountState, Saved, StateKind, StateRecord};
 use pando_types::limits::INODES_PER_RECLAIM_MAX;
@@ -11,11 +12,14 @@ use pando_types::{FsError, InodeId};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
+use tokio::time::timeout;
 
 use crate::file::metadata::Metadata;
 
 /// The limit of orphans that wait for their release. Any others are released when the session ends.
 const ORPHANS_MAX: usize = 1 << 20;
+/// A shard that is down delays the orphans of the others for this long.
+const RELEASE_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// The closed orphans that wait for their release.
 #[derive(Default)]
@@ -67,7 +71,8 @@ impl ClosedOrphans {
         let mut result = Ok(());
         for shard in all.chunk_by(|a, b| metadata.shard(*a) == metadata.shard(*b)) {
             for batch in shard.chunks(INODES_PER_RECLAIM_MAX) {
-                if let Err(error) = metadata.release_orphans(batch.to_vec()).await {
+                let released = timeout(RELEASE_TIME_MAX, metadata.release_orphans(batch.to_vec())).await;
+                if let Err(error) = released.unwrap_or_else(|_| Err(FsError::unavailable("a shard does not answer"))) {
                     result = Err(error);
                     left.extend_from_slice(batch);
                     continue;

@@ -24,6 +24,7 @@ use bytes::{Bytes, BytesMut};
 use futures::stream::{self, StreamExt, TryStreamExt};
 use pando_metrics::{CLIENT, Wait};
 use pando_segments::SegmentError;
+use pando_tasks::{Dependency, OutageWait};
 use pando_types::limits::{CHECKSUM_BLOCK_BYTES, SEGMENT_BYTES_MAX};
 use pando_types::request::LoggedBytes;
 use pando_types::{Errno, Extent, FsError, SegmentId};
@@ -46,8 +47,9 @@ const MEMORY_WAIT_MAX: Duration = Duration::from_secs(120);
 const STAGED_TIME_MAX: Duration = Duration::from_secs(30);
 /// How often a read checks whether staged bytes have reached the store.
 const STAGED_INTERVAL: Duration = Duration::from_millis(200);
-/// How long a read is retried while other clients overwrite the file. It is longer than
-/// [`STAGED_TIME_MAX`].
+/// The same after [`STAGED_TIME_MAX`], in a client that waits through outages.
+const STAGED_INTERVAL_LATE: Duration = Duration::from_secs(2);
+/// How long a read is retried while other clients overwrite the file.
 const CHANGING_TIME_MAX: Duration = Duration::from_secs(60);
 /// How often a read checks whether the commit that it waits for has ended.
 const COMMIT_INTERVAL: Duration = Duration::from_millis(1);
@@ -145,12 +147,21 @@ impl Files {
         offset: u64,
         length: u64,
     ) -> Result<Bytes, FsError> {
-        let (begun, mut failed) = (Instant::now(), None);
+        let mut begun = Instant::now();
+        let mut failed = None;
+        let mut staged_wait = self.waits().begin(Dependency::StagedData);
+        let mut staged_since = None;
         loop {
+            let outages = self.waits().failures();
             let parts = self.plan(file, offset, length).await?;
             let version = file.query(|state| state.version());
             self.prefetch(file, offset, length, since.is_some());
-            match self.fetch_parts(file, parts, since).await {
+            let fetched = self.fetch_parts(file, parts, since).await;
+            // The time of an outage says nothing about how fast the file changes.
+            if self.waits().failures() != outages {
+                begun = Instant::now();
+            }
+            match fetched {
                 Ok(bytes) => return Ok(bytes),
                 // Another client may have overwritten the file, or a server repacked it, even
                 // repeatedly.
@@ -159,7 +170,10 @@ impl Files {
                         old != (version, missing_segment(&error)) && begun.elapsed() < CHANGING_TIME_MAX
                     }) =>
                 {
-                    if !self.wait_if_staged(&error, begun).await? {
+                    let waited = staged_since.get_or_insert_with(Instant::now).elapsed();
+                    if Box::pin(self.wait_if_staged(&error, waited, &mut staged_wait)).await? {
+                        begun = Instant::now();
+                    } else {
                         failed = Some((version, missing_segment(&error)));
                     }
                     file.with(|state| state.forget_content());
@@ -197,15 +211,25 @@ impl Files {
 
     /// If the missing segment is on another client's staging disk, pauses briefly and returns true.
     /// Fails with EIO if the segment does not arrive in time.
-    async fn wait_if_staged(&self, error: &SegmentError, begun: Instant) -> Result<bool, FsError> {
+    async fn wait_if_staged(
+        &self,
+        error: &SegmentError,
+        waited: Duration,
+        wait: &mut OutageWait<'_>,
+    ) -> Result<bool, FsError> {
         let SegmentError::Missing { segment, .. } = error else { return Ok(false) };
         let Ok(staged) = self.metadata.staged().await else { return Ok(false) };
         let Some((session, location)) = staged.into_iter().find(|(session, _)| *session == segment.session) else {
             return Ok(false);
         };
+        let cause = format!("the bytes are staged on {location} and not uploaded");
+        if wait.note_failure(&cause) && waited >= STAGED_TIME_MAX {
+            Wait::Store.during(tokio::time::sleep(STAGED_INTERVAL_LATE)).await;
+            return Ok(true);
+        }
         // Do not wait twice: the kernel retries each page of a failed read-ahead separately.
         let is_overdue = self.overdue.get(&session).is_some_and(|since| since.elapsed() < STAGED_TIME_MAX);
-        if !is_overdue && begun.elapsed() < STAGED_TIME_MAX {
+        if !is_overdue && waited < STAGED_TIME_MAX {
             Wait::Store.during(tokio::time::sleep(STAGED_INTERVAL)).await;
             return Ok(true);
         }
@@ -214,7 +238,7 @@ impl Files {
             self.overdue.insert(session, Instant::now());
             tracing::error!(%segment, location, "bytes on a staging disk are not being uploaded; restart the mount there, or give them up");
         }
-        Err(FsError::unavailable(format!("the bytes are staged on {location} and not uploaded")))
+        Err(FsError::unavailable(cause))
     }
 
     /// Splits a range into parts by their source. Fetches missing pages of the content map.
@@ -232,7 +256,7 @@ impl Files {
         let (begun, mut pages) = (Instant::now(), 0);
         while pages < PAGES_PER_READ_MAX {
             match file.query(|state| (!state.is_behind()).then(|| look(state))) {
-                None if begun.elapsed() > CHANGING_TIME_MAX => break,
+                None if begun.elapsed() > CHANGING_TIME_MAX && !self.waits().allows(begun.elapsed()) => break,
                 None => tokio::time::sleep(COMMIT_INTERVAL).await,
                 Some(Ok(found)) => return Ok(found),
                 Some(Err(MissingPage(at))) => {

@@ -106,6 +106,8 @@ impl Files {
             orphans: ClosedOrphans::default(),
             projects: ProjectAccounts::default(),
             uncommitted: Arc::default(),
+            journal_bytes: Arc::default(),
+            earlier_appends: DashMap::new(),
             overdue: DashMap::new(),
             grants: Default::default(),
             lease_session: AtomicU64::default(),

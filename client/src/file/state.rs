@@ -19,6 +19,7 @@ pub(super) mod dirty;
 mod early_close;
 mod failures;
 mod fence;
+pub(super) mod journal;
 mod lease;
 mod lost;
 mod mapped;
@@ -35,6 +36,7 @@ pub(super) mod uncommitted;
 use std::sync::Arc;
 use std::time::Instant;
 
+use bytes::Bytes;
 use pando_types::command::AttrChange;
 use pando_types::limits::{BLOCK_BYTES_SMALL, SMALL_BLOCKS_UNTIL};
 use pando_types::request::Content;
@@ -46,7 +48,9 @@ use crate::file::state::content::{CommittedRange, ContentMap};
 use crate::file::state::dirty::{DirtyMap, PAGE_BYTES, block_of};
 use crate::file::state::page_bases::{MappedPages, PageBase};
 use crate::file::state::pending::PendingChange;
-use crate::file::state::phase::{ActiveCommit, Failures, Fencing, Setback, UnfinishedAppend, WriteLease};
+use crate::file::state::phase::{
+    ActiveCommit, Failures, Fencing, Journal, JournalData, Setback, UnfinishedAppend, WriteLease,
+};
 use crate::file::state::sealed::{BlockPiece, SealedBlock, SealedMap};
 use crate::memory::budget::{Budget, MemoryGrant};
 
@@ -95,6 +99,7 @@ pub(crate) struct FileState {
     is_abandoned: bool,
     fencing: Fencing,
     lease: WriteLease,
+    journal: Journal,
     /// `None` until the kernel has got a page that a program can change.
     mapped: Option<Box<MappedPages>>,
     /// A handle could be mapped for writing.
@@ -138,6 +143,7 @@ impl FileState {
             is_abandoned: false,
             fencing: Fencing::default(),
             lease: WriteLease::default(),
+            journal: Journal::default(),
             mapped: None,
             is_mappable: false,
             writers: 0,
@@ -295,7 +301,8 @@ impl FileState {
     ) {
         let end = offset + data.len() as u64;
         self.dirty.write(offset, data, grant);
-        self.pending.write(end, now, kill_privileges);
+        let copy = || JournalData::Placed(offset, vec![Bytes::copy_from_slice(data)]);
+        self.change_with(|pending| pending.write(end, now, kill_privileges), data.len(), copy);
         self.note_written(end, data);
         self.change_page_base(FileRange::between(offset, end), PageBase::Current);
         self.failures.is_current = false;
@@ -312,20 +319,21 @@ impl FileState {
             self.note_emptied();
         }
         if size == self.size() && self.touches_appended(size) {
-            return self.pending.write(0, now, kill_privileges);
+            return self.change(|pending| pending.write(0, now, kill_privileges));
         }
         self.dirty.remove(size, u64::MAX);
         self.sealed.remove(size, u64::MAX);
         // The old size is unknown while a commit has no answer.
         let old = if self.unanswered().is_some() { u64::MAX } else { self.size() };
-        self.pending.truncate(size, old, now, kill_privileges);
+        self.change(|pending| pending.truncate(size, old, now, kill_privileges));
     }
 
     /// After a truncation of a damaged file: tells the shard of it even if the size stays, because
     /// it ends the damage beyond.
     pub(crate) fn cut_at_end(&mut self, now: Timestamp) {
         if !self.touches_appended(u64::MAX) {
-            self.pending.truncate(self.size(), u64::MAX, now, false);
+            let size = self.size();
+            self.change(|pending| pending.truncate(size, u64::MAX, now, false));
         }
     }
 
@@ -337,7 +345,7 @@ impl FileState {
         }
         self.dirty.remove(from, to);
         self.sealed.remove(from, to);
-        self.pending.punch(from, to, now, false);
+        self.change(|pending| pending.punch(from, to, now, false));
         self.change_page_base(FileRange::between(from, to), PageBase::Zeros);
         self.events.push(LossEvent::Replaced(from..to));
     }
@@ -345,13 +353,13 @@ impl FileState {
     /// Extends the file to `size` if it is shorter.
     pub(crate) fn grow(&mut self, size: u64, now: Timestamp) {
         if size > self.size() {
-            self.pending.write(size, now, false);
+            self.change(|pending| pending.write(size, now, false));
         }
     }
 
     /// Sets attributes.
     pub(crate) fn set(&mut self, change: &AttrChange, now: Timestamp) {
-        self.pending.set(change, now);
+        self.change(|pending| pending.set(change, now));
     }
 
     /// The source of the byte at `at`, and the offset where that source ends (at most `end`). `at`

@@ -10,6 +10,7 @@ use std::time::Instant;
 
 use futures::future::try_join_all;
 use futures::stream::{self, StreamExt, TryStreamExt};
+use pando_metaclient::mount_state::StateRecord;
 use pando_types::{ErrorKind, FsError, InodeId, RangeSet, SegmentId};
 use serde::{Deserialize, Serialize};
 use tokio::sync::OwnedMutexGuard;
@@ -17,11 +18,14 @@ use tokio::sync::OwnedMutexGuard;
 use crate::file::Files;
 use crate::file::damage::REPORT_WAIT_MAX;
 use crate::file::handle::{HandleId, OpenMode};
+use crate::file::journal_records::SavedEntry;
 use crate::file::losses::{Loss, LossEvent};
 use crate::file::open_file::{OpenFile, SavedFencing, SavedPages, UncommittedFile};
 use crate::file::open_handle::FileHandle;
 use crate::file::receipt::{CommitReceipt, FileFate};
-use crate::file::state::phase::Fencing;
+use crate::file::state::FileState;
+use crate::file::state::journal::Replay;
+use crate::file::state::phase::{AcceptedAppend, Fencing, JournalData, JournalHeader};
 use crate::file::state::sealed::BlockStatus;
 use crate::file::state::uncommitted::{SavedReceipt, UncommittedKind, UncommittedSummary};
 use crate::file::write::upload::UploadFailure;
@@ -29,6 +33,8 @@ use crate::segments::claims::SegmentClaim;
 
 /// The files that are opened again at once, well below a connection's limit of requests.
 const REOPENS_PARALLEL_MAX: usize = 128;
+/// The most data that is handed over in memory: half of a mount's state.
+const HANDED_BYTES_MAX: u64 = 1 << 30;
 
 /// A handle that an earlier process has opened.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -54,7 +60,11 @@ struct InheritedFile {
     last_refused_handle: Option<HandleId>,
     fencing: Option<Fencing>,
     version_of_pages: Option<u64>,
+    /// Keeps a replayed journal from being committed before the shard has the file's name.
+    commit_lock: Option<OwnedMutexGuard<()>>,
 }
+
+type SavedEntries = Vec<(SavedEntry, StateRecord)>;
 
 /// What the predecessor has left of all files.
 pub(crate) struct InheritedFiles {
@@ -107,6 +117,10 @@ impl Files {
                 files.entry(handle.inode).or_default().handles.push(handle);
             }
         }
+        for (SavedFencing(inode, fencing), _) in self.mount_state.inherit()? {
+            files.entry(inode).or_default().fencing = Some(fencing);
+        }
+        let mut journals = self.inherit_journals()?;
         let mut commands = HashMap::new();
         for (UncommittedFile { inode, summary, stored }, record) in self.mount_state.inherit()? {
             let inherited = files.entry(inode).or_default();
@@ -115,30 +129,80 @@ impl Files {
                 let command = commands.entry(id.op).or_insert_with(|| self.metadata.inherit_commit(id));
                 inherited.receipt = Some(CommitReceipt { command: command.clone(), position });
             }
-            match stored {
-                Some(stored) if !inherited.handles.is_empty() => {
+            match (stored, summary.journal()) {
+                _ if inherited.handles.is_empty() => inherited.missing = Some(summary),
+                (Some(stored), _) => {
                     let (file, _) = self.table.file(inode, || self.new_file(stored.attr.clone(), false));
                     file.inherit(record, |state| {
                         state.inherit(stored, &mut claims);
-                        state.touch(Instant::now());
-                        state.directory = summary.directory;
-                        // An unreported loss may concern these changes.
-                        if let Some((_, error)) = self.losses.unreported(inode).zip(self.losses.error_of(inode)) {
-                            state.record_ranges(RangeSet::default(), error);
-                        }
+                        self.continue_changes(inode, state, &summary);
                     });
                 }
-                _ => inherited.missing = Some(summary),
+                (None, Some(header)) => {
+                    let entries = self.entries_of(journals.remove(&inode).unwrap_or_default(), header);
+                    let (file, _) = self.table.file(inode, || self.new_file(header.attr(inode), false));
+                    inherited.commit_lock = Some(file.committing.clone().lock_owned().await);
+                    let context =
+                        Replay { receipt: inherited.receipt.take(), claims: &mut claims, budget: &self.budget };
+                    file.replay((summary, record), entries, context);
+                    file.with(|state| {
+                        inherited.fencing.take().into_iter().for_each(|fencing| state.inherit_fencing(fencing));
+                        self.continue_changes(inode, state, &summary);
+                    });
+                }
+                (None, None) => inherited.missing = Some(summary),
             }
-        }
-        for (SavedFencing(inode, fencing), _) in self.mount_state.inherit()? {
-            files.entry(inode).and_modify(|file| file.fencing = Some(fencing));
         }
         for (SavedPages(inode, version), _) in self.mount_state.inherit()? {
             files.entry(inode).and_modify(|file| file.version_of_pages = Some(version));
         }
         self.inherit_orphans()?;
         Ok(InheritedFiles { files, claims })
+    }
+
+    fn continue_changes(&self, inode: InodeId, state: &mut FileState, summary: &UncommittedSummary) {
+        state.touch(Instant::now());
+        state.directory = summary.directory;
+        // An unreported loss may concern these changes.
+        if let Some((_, error)) = self.losses.unreported(inode).zip(self.losses.error_of(inode)) {
+            state.record_ranges(RangeSet::default(), error);
+        }
+    }
+
+    fn inherit_journals(&self) -> Result<HashMap<InodeId, SavedEntries>, FsError> {
+        for (append, record) in self.mount_state.inherit()? {
+            self.keep_append(append, record);
+        }
+        let mut journals: HashMap<InodeId, SavedEntries> = HashMap::new();
+        for (saved, record) in self.mount_state.inherit::<SavedEntry>()? {
+            journals.entry(saved.inode).or_default().push((saved, record));
+        }
+        Ok(journals)
+    }
+
+    /// Leaves out the entries that the crash has hit before their step was saved, or after it.
+    fn entries_of(&self, mut entries: SavedEntries, header: JournalHeader) -> SavedEntries {
+        for (_, record) in entries.extract_if(.., |(saved, _)| !(header.first..header.end).contains(&saved.number)) {
+            // The journal goes on, and uses such a number again.
+            record.remove_at_once();
+        }
+        entries.sort_unstable_by_key(|(saved, _)| saved.number);
+        if let Some(&JournalData::Appended(_, Some(append))) = entries.last().map(|(saved, _)| &saved.entry.data) {
+            self.keep_append(append, self.mount_state.add(|| append));
+        }
+        entries
+    }
+
+    fn keep_append(&self, append: AcceptedAppend, record: StateRecord) {
+        let handle = HandleId(append.handle);
+        if self.earlier_appends.get(&handle).is_none_or(|kept| kept.0.request < append.request) {
+            self.earlier_appends.insert(handle, (append, record));
+        }
+    }
+
+    /// See [`crate::Client::appended_earlier`].
+    pub(crate) fn appended_earlier(&self, handle: HandleId, request: u64) -> Option<u32> {
+        self.earlier_appends.get(&handle).filter(|kept| kept.0.request == request)?.0.written
     }
 
     /// Fetches the content maps, records the losses, and makes the handles usable.
@@ -150,7 +214,9 @@ impl Files {
         reopens.buffer_unordered(REOPENS_PARALLEL_MAX).try_collect::<()>().await?;
         for file in self.table.all() {
             file.withdraw_stored_changes();
+            file.with(|state| state.restart_journal(0));
         }
+        self.earlier_appends.retain(|handle, _| self.handles.contains_key(handle));
         drop(claims);
         if self.metadata.has_write_leases() {
             self.table.uncommitted().iter().for_each(|file| file.with(|state| state.inherit_lease()));
@@ -162,6 +228,9 @@ impl Files {
     }
 
     async fn reopen_file(&self, inode: InodeId, mut inherited: InheritedFile) -> Result<(), FsError> {
+        if let Some((_, file)) = inherited.commit_lock.as_ref().zip(self.table.find(inode)) {
+            self.settle_commit(&file).await?;
+        }
         if let Some(receipt) = inherited.receipt.clone()
             && let FileFate::Applied(attr) = self.metadata.commit_fate(inode, receipt).await?
         {
@@ -231,6 +300,23 @@ impl Files {
         self.commit_closed().await?;
         let files = self.table.uncommitted().into_iter();
         Ok(StoredFiles { _files: try_join_all(files.map(|file| self.hand_over_file(file))).await? })
+    }
+
+    /// See [`crate::Client::hand_over_in_memory`].
+    pub(crate) fn hand_over_in_memory<T>(&self, end: impl FnOnce() -> T) -> Result<T, FsError> {
+        let files = self.table.all();
+        if files.iter().map(|file| file.query(FileState::buffered_bytes)).sum::<u64>() > HANDED_BYTES_MAX {
+            return Err(FsError::unavailable("more than 1 GiB of written data waits for the object store"));
+        }
+        let frozen: Result<Vec<_>, _> = files.iter().map(|file| file.freeze_in_journal().ok_or(file.inode)).collect();
+        match frozen {
+            Ok(_frozen) if self.mount_state.is_complete() => Ok(end()),
+            Ok(_) => Err(FsError::unavailable("the mount's state was too large to be saved")),
+            Err(inode) => {
+                let path = self.metadata.path(inode);
+                Err(FsError::unavailable(format!("the object store does not take the bytes of {path}")))
+            }
+        }
     }
 
     async fn hand_over_file(self: &Arc<Self>, file: Arc<OpenFile>) -> Result<StoredFile, FsError> {

@@ -27,6 +27,7 @@ use crate::file::handle::HandleId;
 use crate::file::open_handle::FileHandle;
 use crate::file::state::FileState;
 use crate::file::state::appended::PIECE_BYTES_MIN;
+use crate::file::state::phase::AcceptedAppend;
 use crate::file::state::quota::exceeded;
 use crate::file::state::sealed::SealedBlock;
 use crate::memory::budget::{MemoryGrant, Purpose};
@@ -264,6 +265,13 @@ impl Files {
                 }
             }
             if append {
+                if let request @ 1.. = handle.append_request.load(Ordering::Relaxed) {
+                    state.set_last_append(AcceptedAppend {
+                        handle: handle.id.0,
+                        request,
+                        written: Some(length as u32),
+                    });
+                }
                 state.append(data, grant.split(need), now(), kill_privileges);
                 state.appended(handle.id, data.len(), !part.is_last, Instant::now());
             } else {

@@ -33,7 +33,7 @@ impl GroupCounters {
 impl CacheGroup {
     pub(crate) fn add_metrics(&self, page: &mut Page) {
         let members = self.members();
-        let failed = members.peers.iter().filter(|peer| peer.has_failed()).count();
+        let failed = members.peers.iter().filter(|peer| peer.has_failed() || peer.rate.is_slow()).count();
         let (held_bytes, pinned_bytes) = self.held.usage();
         page.number("cache_group_members", "Members that serve the cache group", members.peers.len() as u64);
         page.number("cache_group_failed_members", "Members that do not answer this one", failed as u64);

@@ -11,12 +11,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use pando_rpc::member_link::{MemberLink, refusal};
-use pando_types::cache_group::message::{MemberAnswer, MemberRequest};
+use pando_types::cache_group::message::{AskedAs, MemberAnswer, MemberRequest};
 use pando_types::cache_group::{MemberId, MemberOffer};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::slow_members::MemberRate;
 use super::wire::{MemberWire, Patience};
 use super::{CacheGroup, blocks};
 
@@ -34,6 +35,7 @@ pub(super) struct GroupPeer {
     address: SocketAddr,
     has_failed: AtomicBool,
     heard: Arc<Mutex<Instant>>,
+    pub rate: MemberRate,
     requests: Semaphore,
     idle: Mutex<Vec<(MemberWire, Instant, OwnedSemaphorePermit)>>,
 }
@@ -46,6 +48,7 @@ impl GroupPeer {
             address: offer.address,
             has_failed: AtomicBool::new(false),
             heard: Arc::new(Mutex::new(Instant::now())),
+            rate: MemberRate::default(),
             requests: Semaphore::new(REQUESTS_MAX),
             idle: Mutex::default(),
         })
@@ -72,6 +75,9 @@ impl CacheGroup {
             let _turn = peer.requests.acquire().await;
             if peer.has_failed() {
                 return Err(ErrorKind::NotConnected.into());
+            }
+            if has_other_source(&request) && peer.rate.is_slow() {
+                return Ok((MemberAnswer::Declined, Bytes::new()));
             }
             let idle = peer.idle.lock().pop().map(|(wire, ..)| wire);
             if let Some(wire) = idle.filter(|wire| self.members().admits(wire.link.certificate)) {
@@ -100,7 +106,10 @@ impl CacheGroup {
         match (request, &answer) {
             (MemberRequest::Read(read), MemberAnswer::Blocks { checks, .. }) => {
                 let length = blocks::length(read.range.piece, read.range.blocks(), checks.segment_bytes);
-                bytes = wire.receive_bytes(length).await?;
+                let Some(received) = self.receive_blocks(peer, &mut wire, request, length).await? else {
+                    return Ok((MemberAnswer::Declined, bytes));
+                };
+                bytes = received;
             }
             (MemberRequest::KeepCopy { .. }, MemberAnswer::Done) => {
                 for part in object {
@@ -114,6 +123,31 @@ impl CacheGroup {
             peer.idle.lock().push((wire, Instant::now(), place));
         }
         Ok((answer, bytes))
+    }
+
+    /// `None` if the member is too slow. The connection is unusable then.
+    async fn receive_blocks(
+        &self,
+        peer: &GroupPeer,
+        wire: &mut MemberWire,
+        request: &MemberRequest,
+        length: usize,
+    ) -> io::Result<Option<Bytes>> {
+        let transfer = wire.receive_counted(length, &peer.rate.received_bytes);
+        if !has_other_source(request) {
+            return transfer.await.map(Some);
+        }
+        let begun = Instant::now();
+        let received = peer.rate.watch(&self.reference_rate, transfer, |bytes_per_second| {
+            tracing::warn!(address = %peer.address, bytes_per_second, "a slow member of the cache group is left out for a minute");
+            self.counters.failures.fetch_add(1, Relaxed);
+        });
+        Ok(received.await?.inspect(|_| self.note_transfer(length, begun.elapsed())))
+    }
+
+    /// Records a transfer from any source, with which slow members are compared.
+    pub(crate) fn note_transfer(&self, bytes: usize, time: Duration) {
+        self.reference_rate.note(bytes, time);
     }
 
     async fn connect(&self, peer: &GroupPeer) -> io::Result<MemberWire> {
@@ -161,6 +195,10 @@ impl CacheGroup {
             }
         }
     }
+}
+
+fn has_other_source(request: &MemberRequest) -> bool {
+    matches!(request, MemberRequest::Read(read) if read.role != AskedAs::Stager)
 }
 
 async fn final_answer(wire: &mut MemberWire) -> io::Result<MemberAnswer> {

@@ -9,6 +9,7 @@ use std::ops::Range;
 use std::os::fd::AsFd;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
@@ -137,11 +138,18 @@ impl MemberWire {
     }
 
     pub async fn receive_bytes(&mut self, length: usize) -> io::Result<Bytes> {
+        self.receive_counted(length, &AtomicU64::default()).await
+    }
+
+    /// Adds the bytes to `received` as they arrive.
+    pub async fn receive_counted(&mut self, length: usize, received: &AtomicU64) -> io::Result<Bytes> {
         let mut buffer = ReadBuffer::new(length);
         while !buffer.is_full() {
-            if self.patience.wait(buffer.fill_some(&mut self.link.stream)).await? == 0 {
+            let count = self.patience.wait(buffer.fill_some(&mut self.link.stream)).await?;
+            if count == 0 {
                 return Err(ErrorKind::UnexpectedEof.into());
             }
+            received.fetch_add(count as u64, Ordering::Relaxed);
             if let Patience::WhileHeard(heard) = &self.patience {
                 *heard.lock() = Instant::now();
             }

@@ -94,6 +94,11 @@ impl Budget {
         (first && state.fits(purpose, bytes)).then(|| self.grant(&mut state, purpose, bytes))
     }
 
+    /// Counts buffers that a predecessor has filled, even beyond the limit. Writers then wait.
+    pub(crate) fn overdraw(self: &Arc<Self>, bytes: u64) -> MemoryGrant {
+        self.grant(&mut self.lock(), Purpose::Buffer, bytes)
+    }
+
     /// Waits for memory behind earlier requests. A request that can never fit fails at once.
     pub(crate) async fn take(
         self: &Arc<Self>,

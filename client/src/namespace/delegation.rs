@@ -190,6 +190,10 @@ impl Delegations {
         }
     }
 
+    pub(crate) fn has_undelivered(&self) -> bool {
+        self.roots().values().any(|delegation| !delegation.is_delivered())
+    }
+
     /// Delivers the pending changes of all delegations.
     pub(crate) async fn deliver_all(&self) {
         let all: Vec<_> = self.roots().values().filter(|delegation| !delegation.is_delivered()).cloned().collect();

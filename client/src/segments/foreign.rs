@@ -15,6 +15,7 @@ use pando_types::{Errno, SegmentId};
 
 use crate::cache::recent::Recent;
 use crate::segments::metadata::SegmentMetadata;
+use crate::segments::store_waits::StoreWaits;
 
 /// How many descriptions are remembered. Twice as many take 3 MB if their keys have usual lengths.
 const OBJECTS_REMEMBERED: usize = 4096;
@@ -25,13 +26,14 @@ const BLOCK_BYTES: u64 = CHECKSUM_BLOCK_BYTES as u64;
 pub(super) struct ForeignSegments {
     metadata: Arc<dyn SegmentMetadata>,
     buckets: ForeignBuckets,
+    waits: StoreWaits,
     objects: Recent<SegmentId, Arc<ForeignObject>>,
 }
 
 impl ForeignSegments {
-    pub(super) fn new(metadata: Arc<dyn SegmentMetadata>) -> ForeignSegments {
+    pub(super) fn new(metadata: Arc<dyn SegmentMetadata>, waits: StoreWaits) -> ForeignSegments {
         let buckets = ForeignBuckets::new(Environment::of_process());
-        ForeignSegments { metadata, buckets, objects: Recent::new(OBJECTS_REMEMBERED) }
+        ForeignSegments { metadata, buckets, waits, objects: Recent::new(OBJECTS_REMEMBERED) }
     }
 
     /// As [`pando_segments::Store::read_around`].
@@ -42,7 +44,17 @@ impl ForeignSegments {
             return Err(SegmentError::OriginalUnreadable { object: object.to_string(), why });
         }
         let blocks = range.start - range.start % BLOCK_BYTES..object.bytes.min(range.end.next_multiple_of(BLOCK_BYTES));
-        Ok((blocks.start, self.buckets.read(&object, blocks).await?))
+        let read = self.waits.retry(|| self.try_read(id, &object, blocks.clone())).await;
+        Ok((blocks.start, read.map_err(|error| ForeignBuckets::explain(&object, error))?))
+    }
+
+    /// Its error counts as an outage only if the bucket is away and still needed. A machine may
+    /// never have had credentials for it.
+    async fn try_read(&self, id: SegmentId, object: &ForeignObject, range: Range<u64>) -> Result<Bytes, SegmentError> {
+        match self.buckets.try_read(object, range).await {
+            Err(error) if error.is_transient() && self.metadata.foreign_object(id).await.is_ok() => Err(error),
+            read => read.map_err(|error| ForeignBuckets::explain(object, error)),
+        }
     }
 
     pub(super) fn known_length(&self, id: SegmentId) -> Option<u64> {

@@ -23,12 +23,13 @@ const SWITCHES: [&str; 8] = [
     "sync_names",
 ];
 /// Options that are a flag of `pando mount` with a value.
-const SETTINGS: [&str; 9] = [
+const SETTINGS: [&str; 10] = [
     "cache_group",
     "cache_memory",
     "http",
     "local_cache_size",
     "memory_max",
+    "outage_timeout",
     "slow_operation",
     "staged_copies",
     "staged_copy_rate",

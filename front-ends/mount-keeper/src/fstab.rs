@@ -55,6 +55,7 @@ const IGNORED_OPTIONS: [&str; 29] = [
 const FLAGS: &[&str] = &[
     "retry",
     "bg",
+    "outage_timeout",
     "memory_max",
     "memory_log",
     "local_cache",

@@ -109,6 +109,8 @@ struct MountKeeper {
     outage_max: Option<Duration>,
     /// When the last stable worker ended.
     outage_began: Option<Instant>,
+    /// When the last successor got the device.
+    worker_began: Instant,
     restart_at: Option<Instant>,
     stop: Option<(Signal, Instant)>,
     /// Since when it is certain that no worker will follow.
@@ -176,6 +178,7 @@ impl MountKeeper {
             lock: None,
             outage_max: Some(scaled(WORKER_OUTAGE_MAX)),
             outage_began: None,
+            worker_began: Instant::now(),
             restart_at: None,
             stop: None,
             closed_at: None,
@@ -274,7 +277,9 @@ impl MountKeeper {
         self.follow_log();
         let now = Instant::now();
         let was_stable = matches!(phase, WorkerPhase::Serving { since } if now - since >= WORKER_STABLE_TIME);
-        if was_stable || phase == WorkerPhase::HandedOver || self.outage_began.is_none() {
+        // It has waited for the servers, so this is no crash loop.
+        let has_waited = phase == WorkerPhase::Starting && now - self.worker_began > scaled(WORKER_OUTAGE_MAX) / 3;
+        if was_stable || has_waited || phase == WorkerPhase::HandedOver || self.outage_began.is_none() {
             self.outage_began = Some(now);
         }
         self.restart_at = Some(now);
@@ -322,6 +327,8 @@ impl MountKeeper {
             self.detach_mount();
             self.give_up(anyhow!("the mount was stopped while it had no worker; see its log"));
         } else if let Some(outage_max) = self.outage_max
+            // A successor that runs waits for its cluster, and has its own time-out.
+            && self.worker.is_none()
             && self.outage_began.is_some_and(|at| at.elapsed() > outage_max)
         {
             // The dead mount stays, so that no job writes into the directory below it.
@@ -357,6 +364,7 @@ impl MountKeeper {
         worker.order(&KeeperOrder::TakeOver { crashes, replacements }, &[&self.kept().device, &self.kept().state]);
         self.unreaped.insert(worker.pid, AfterExit::Nothing);
         self.worker = Some(worker);
+        self.worker_began = Instant::now();
         self.restart_at = None;
     }
 

@@ -24,8 +24,8 @@ pub const MOUNT_QUERY_TIME_MAX: Duration = Duration::from_secs(3600);
 pub const MOUNT_QUERY_MEMORY_BYTES_MAX: u64 = 2 << 30;
 /// The reports that a mount fetches for its users at once. Each one asks every node.
 pub const MOUNT_STATUSES_MAX: usize = 4;
-/// A keeper gives up a mount that has had no stable worker for this long, so that callers get their
-/// error within a minute.
+/// A keeper gives up a mount whose workers have kept crashing or failing for this long, so that
+/// callers get their error within a minute.
 pub const WORKER_OUTAGE_MAX: Duration = Duration::from_secs(45);
 /// A worker that has served for this long is stable: the waiting calls have had their answers.
 pub const WORKER_STABLE_TIME: Duration = Duration::from_secs(2);

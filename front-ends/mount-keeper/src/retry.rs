@@ -50,8 +50,14 @@ impl MountRetry {
         let mut reported: Option<Instant> = None;
         loop {
             let attempt = Instant::now();
-            let connecting =
-                Client::connect_with_state(address, config.clone(), tenant.clone(), state.clone(), CacheNeed::Required);
+            let connecting = Client::connect_with_state(
+                address,
+                config.clone(),
+                tenant.clone(),
+                state.clone(),
+                CacheNeed::Required,
+                None,
+            );
             let error = match connecting.await {
                 Ok(client) => return Ok(client),
                 Err(error) => error,

@@ -130,7 +130,15 @@ impl MountRun<'_> {
                 (client, served)
             }
         };
-        let stored = client.close().await;
+        // After an unmount, only a signal ends the wait for the last data.
+        let mut saved = Ok(());
+        if served.is_ok() && !client.waits().is_stopped() {
+            tokio::select! {
+                () = stop.wait() => {}
+                result = client.save_changes() => saved = result,
+            }
+        }
+        let stored = client.close().await.and(saved);
         served?;
         stored.map_err(|e| {
             anyhow!("some data could not be stored ({}); those files keep their last stored content", e.detail)
@@ -167,6 +175,7 @@ impl MountRun<'_> {
             let mounted = pando_client_fuse::mount(client.clone(), path, self.options()).await?;
             let announce = async {
                 wait_for_answer(path).await?;
+                client.set_outage_timeout(self.settings.outage_timeout);
                 worker::report_mounted(&client, &mounted, cluster, settings)?;
                 mounted.warnings().iter().for_each(|warning| output::report(&format!("warning: {warning}")));
                 drop(reservation);
@@ -183,7 +192,9 @@ impl MountRun<'_> {
         log::serving();
         let config = self.client_config();
         let MountSource { address, tenant, .. } = &self.source;
-        let client = Client::connect_with_state(address, config, tenant.clone(), mount.state.clone(), cache_need).await;
+        let timeout = Some(self.settings.outage_timeout);
+        let client =
+            Client::connect_with_state(address, config, tenant.clone(), mount.state.clone(), cache_need, timeout).await;
         let client = client.map_err(|error| anyhow!(error.detail))?;
         ensure!(client.cluster_id().await? == cluster, "another cluster answers at {address} now");
         self.prepare(&client);
@@ -250,7 +261,10 @@ impl MountRun<'_> {
                 mounted.warnings().iter().for_each(|warning| tracing::warn!(target: LOG_TARGET, "{warning}"));
             }
             tokio::select! {
-                () = stop.wait() => Ok(()),
+                () = stop.wait() => {
+                    client.waits().stop();
+                    Ok(())
+                }
                 () = worker::hand_over_on_order(mounted) => Ok(()),
                 () = client.send_summaries() => Ok(()),
                 error = shut_out(client), if keeper_link::MOUNT_LOCK.get().is_some() => Err(error),

@@ -1,5 +1,7 @@
 //! The settings of a mount that do not depend on its cluster. Not here: their flags (`cli`).
 
+use std::time::Duration;
+
 use pando_client::ClientConfig;
 use pando_client_fuse::MountOptions;
 
@@ -8,6 +10,8 @@ pub struct MountSettings {
     pub client: ClientConfig,
     /// The name and the directory come from the mount's source.
     pub options: MountOptions,
+    /// [`Duration::MAX`] is no limit.
+    pub outage_timeout: Duration,
     pub async_names: bool,
     pub records_lineage: bool,
     pub has_socket: bool,

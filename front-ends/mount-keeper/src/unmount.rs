@@ -3,6 +3,8 @@
 //! Invariant: the serving process is stopped only if it has no mount left in its own mount
 //! namespace or in this one, and no visible process uses a copy in another namespace.
 
+mod outage;
+
 use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::path::Path;
@@ -19,6 +21,7 @@ use pando_process::output::progress::ProgressLine;
 use pando_process::output::{self, escape};
 use pando_process::process::Process;
 
+use self::outage::{MountRoot, SaveState};
 use crate::limits::SESSION_END_TIME_MAX;
 use crate::staging::StagingState;
 use crate::{copies, keeper, processes, reservation};
@@ -27,7 +30,7 @@ use crate::{copies, keeper, processes, reservation};
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// If `statvfs` takes longer than this, the mount cannot reach its servers.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(4);
-/// If `statvfs` takes longer than this, the mount hangs: its calls to servers time out after 30 s.
+/// If `statvfs` takes longer than this, the mount hangs: it has a time limit of its own.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(40);
 
 /// Unmounts `mountpoint`. With `force`, detaches it even if it is busy or has unstored data.
@@ -39,7 +42,7 @@ pub fn unmount(mountpoint: &Path, force: bool, time_max: Duration) -> anyhow::Re
         Some(mount) => bail!("{} is a mount of {}, not of Pando; use `umount {0}`", escape::shell(&point), mount.kind),
         None => return stop_waiting_mount(&point, time_max),
     };
-    let answer = if force { StoreOutcome::Dead } else { store(&point, time_max) };
+    let answer = if force { StoreOutcome::Dead } else { store_all(&point, time_max) };
     let server = processes::server(&mount);
     let keeper = keeper::control::process(&mount);
     let staging = match answer {
@@ -50,10 +53,16 @@ pub fn unmount(mountpoint: &Path, force: bool, time_max: Duration) -> anyhow::Re
              fix the cause, or discard them with --force",
             point.display()
         ),
+        StoreOutcome::Waiting(cause) => bail!(
+            "{} stays mounted, because it has unsaved data and {cause}; wait, or discard it with --force",
+            point.display()
+        ),
         StoreOutcome::Pending => bail!("{} does not answer; unmount it with --force", point.display()),
     };
     let detach = matches!(answer, StoreOutcome::Dead);
     let users = users(&mount, server.as_ref(), force)?;
+    let root = if force && server.is_some() { MountRoot::open(&point) } else { None };
+    let mut obstacle = None;
     if mount_point::unmount(&point, detach)? == Unmounted::Busy {
         bail!("{} is busy: {}", point.display(), processes::describe_users(&point));
     }
@@ -66,12 +75,18 @@ pub fn unmount(mountpoint: &Path, force: bool, time_max: Duration) -> anyhow::Re
             ));
             return Ok(());
         }
+        if let Some(root) = root {
+            obstacle = stop_if_waiting(root, server, time_max)?;
+        }
         wait_for_end(server, &mount, users, time_max)?;
     }
     if let Some(keeper) =
         keeper.filter(|keeper| server.is_some() || copies::points(&keeper.pid.to_string(), &mount).is_empty())
     {
         end_keeper(&keeper, time_max)?;
+    }
+    if let Some(cause) = obstacle {
+        bail!("{} is unmounted, but it had unsaved data and {cause}; check its log for lost files", point.display());
     }
     if let StoreOutcome::CutOff(cause) = answer {
         output::report(&format!("{cause}; check the mount's log for data that was not stored"));
@@ -80,6 +95,27 @@ pub fn unmount(mountpoint: &Path, force: bool, time_max: Duration) -> anyhow::Re
         Some(fault) => bail!("{} is unmounted, but {fault}", point.display()),
         None => Ok(()),
     }
+}
+
+/// Like [`store`], but also sees the data that is saved in the background, as of a killed program.
+fn store_all(point: &Path, time_max: Duration) -> StoreOutcome {
+    let answer = store(point, time_max);
+    if !matches!(answer, StoreOutcome::Stored | StoreOutcome::CutOff(_)) {
+        return answer;
+    }
+    if processes::users(point).is_empty() {
+        SaveState::watch(point, time_max);
+    }
+    outage::lasting_obstacle(point).map_or(answer, StoreOutcome::Waiting)
+}
+
+/// Stops a detached mount as soon as its calls wait. Returns the wait if data is unsaved.
+fn stop_if_waiting(root: MountRoot, server: &Process, time_max: Duration) -> anyhow::Result<Option<String>> {
+    let state = SaveState::watch(&root.path(), time_max);
+    if state.wait.is_some() {
+        server.terminate()?;
+    }
+    Ok(state.obstacle())
 }
 
 /// A keeper ends with its worker. One that is starting another worker has to be stopped.
@@ -107,6 +143,8 @@ enum StoreOutcome {
     NotStored(io::Error),
     /// The mount cannot use its metadata servers, for this reason.
     CutOff(&'static str),
+    /// An outage keeps the mount from saving its data.
+    Waiting(String),
     /// The serving process is gone.
     Dead,
 }
@@ -135,20 +173,28 @@ fn store(point: &Path, time_max: Duration) -> StoreOutcome {
         drop(root);
         drop(sender.send(stored.map_or_else(StoreOutcome::NotStored, |()| StoreOutcome::Stored)));
     });
-    match receive(&receiver, ANSWER_TIME_MAX, "waiting for the mount to answer") {
-        Some(StoreOutcome::Pending) => receive(&receiver, time_max, "storing written data")
+    match receive(&receiver, point, ANSWER_TIME_MAX, "waiting for the mount to answer") {
+        Some(StoreOutcome::Pending) => receive(&receiver, point, time_max, "storing written data")
             .unwrap_or(StoreOutcome::NotStored(ErrorKind::TimedOut.into())),
         answer => answer.unwrap_or(StoreOutcome::Pending),
     }
 }
 
-/// Waits for an answer, and shows the activity meanwhile.
-fn receive(answers: &mpsc::Receiver<StoreOutcome>, time_max: Duration, activity: &str) -> Option<StoreOutcome> {
+/// Waits for an answer or an outage, and shows the activity meanwhile.
+fn receive(
+    answers: &mpsc::Receiver<StoreOutcome>,
+    point: &Path,
+    time_max: Duration,
+    activity: &str,
+) -> Option<StoreOutcome> {
     let (start, mut progress) = (Instant::now(), ProgressLine::start());
     loop {
-        match answers.recv_timeout(POLL_INTERVAL) {
+        match answers.recv_timeout(outage::POLL_INTERVAL) {
             Err(RecvTimeoutError::Timeout) if start.elapsed() < time_max => show(&mut progress, activity, time_max),
             answer => return answer.ok(),
+        }
+        if let Some(cause) = outage::lasting_obstacle(point) {
+            return Some(StoreOutcome::Waiting(cause));
         }
     }
 }

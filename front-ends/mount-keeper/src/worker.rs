@@ -199,13 +199,13 @@ pub async fn hand_over_on_order(mounted: &Mounted) {
         }
     });
     while orders.recv().await.is_some() {
-        match mounted.pause().await {
-            Ok(_paused) => {
-                log::stopped(true, Some("--replace"));
-                keeper_link::report(&WorkerReport::HandedOver, &[]);
-                end_at_once();
-            }
-            Err(obstacle) => keeper_link::report(&WorkerReport::RefusedHandOver(obstacle), &[]),
+        let handed = mounted.hand_over(|| {
+            log::stopped(true, Some("--replace"));
+            keeper_link::report(&WorkerReport::HandedOver, &[]);
+            end_at_once();
+        });
+        if let Err(obstacle) = handed.await {
+            keeper_link::report(&WorkerReport::RefusedHandOver(obstacle), &[]);
         }
     }
     std::future::pending().await

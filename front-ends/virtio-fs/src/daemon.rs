@@ -41,6 +41,8 @@ pub struct DaemonOptions {
     pub guest: GuestOptions,
     /// How long a guest may wait for a file lock. It cannot interrupt that wait.
     pub lock_wait: Duration,
+    /// See [`Client::set_outage_timeout`].
+    pub outage_timeout: Duration,
     /// The verb with which this program calls [`crate::run_device`] for the path after it.
     pub device_verb: &'static str,
 }
@@ -145,6 +147,7 @@ async fn open_session(options: &DaemonOptions) -> Result<ClientSession, VirtioEr
             client.join_cache_group(group).await.map_err(|error| VirtioError::Cluster(error.detail))?;
         }
         let guest = GuestSession::open(client.clone(), &options.guest).await?;
+        client.set_outage_timeout(options.outage_timeout);
         Ok(ClientSession { client: client.clone(), tree: format!("{cluster}/{}", guest.root()), guest })
     };
     let opened = opened.await;

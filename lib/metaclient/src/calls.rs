@@ -15,9 +15,10 @@ use pando_types::request::{
     Answer, ApplyChange, Ask, ChangeHints, CloseSession, InodeRead, JoinSession, OpenSession, Request, RequestMessage,
     Response,
 };
-use pando_types::{Command, Envelope, Errno, ErrorKind, FsError, OpId, Reply, SessionId, ShardId, SlotId};
+use pando_types::{Command, Envelope, Errno, ErrorKind, FsError, InodeId, OpId, Reply, SessionId, ShardId, SlotId};
 use tokio::time::timeout_at;
 
+use crate::boot_clock::BootInstant;
 use crate::change_record::{ChangeOutcome, ChangeRecord};
 use crate::connection::{ClusterConnection, ROOT_SLOT};
 use crate::copies::changes::OwnChange;
@@ -25,7 +26,7 @@ use crate::previous_session::SessionFile;
 use crate::recall_loop::{self, declare, keep_alive};
 use crate::reply::FromReply;
 use crate::retry::{CallFailure, across_merges};
-use crate::sent_commit::{CommitTerms, SEGMENTS_ENDED};
+use crate::sent_commit::{CommitId, CommitTerms, SEGMENTS_ENDED};
 use crate::session::{ClientSession, PendingOp};
 use crate::snapshot_inodes::changes_snapshot;
 
@@ -58,7 +59,7 @@ struct NextChange {
 pub(crate) fn outcome_of(answer: &Result<Response, CallFailure>) -> ChangeOutcome {
     match answer {
         Ok(Response::Reply(reply)) => ChangeOutcome::of_reply(reply),
-        Err(CallFailure::HeldBack { .. }) => ChangeOutcome::NotApplied,
+        Err(CallFailure::HeldBack { .. } | CallFailure::Cancelled(_)) => ChangeOutcome::NotApplied,
         Err(CallFailure::Error(error)) if error.kind == ErrorKind::User => ChangeOutcome::NotApplied,
         _ => ChangeOutcome::Unknown,
     }
@@ -144,7 +145,7 @@ impl Calls {
             return Err(FsError::user(Errno::EROFS));
         }
         let begun = Instant::now();
-        let mut deadline = begun + self.connection.policy.deadline;
+        let mut deadline = self.connection.deadline();
         let envelope = Envelope { op: OpId { session: SessionId::LEADER, sequence: 0 }, acked: 0, command };
         let mut message = self.message(ApplyChange { is_retry: false, envelope, hints: self.hints });
         loop {
@@ -161,9 +162,13 @@ impl Calls {
             envelope.op = op.id();
             envelope.acked = acked;
             let sending = self.record.as_ref().and_then(|record| record.begin(slot, self.user.as_ref(), envelope));
-            let answer = match (self.connection.send(slot, &mut message, deadline).await, &commit) {
-                (Err(failure), Some(commit)) => self.after_failed_commit(commit, failure).await,
-                (answer, _) => answer,
+            let change = CommitId { op: op.id(), home: InodeId::new(slot, 0), sent: BootInstant::now() };
+            let answer = match self.connection.send_change(slot, &mut message, deadline, &op).await {
+                Err(failure) => match commit.or_else(|| self.keep_change(change, &op)) {
+                    Some(commit) => Box::pin(self.after_failed_commit(&commit, failure, deadline)).await,
+                    None => Err(failure),
+                },
+                answer => answer,
             };
             if let Some(mut sending) = sending {
                 sending.outcome = outcome_of(&answer);
@@ -172,6 +177,9 @@ impl Calls {
                 Ok(Response::Reply(Reply::Refused(errno))) => return Err(FsError::user(errno)),
                 Ok(response) => return Reply::from_response(response),
                 Err(CallFailure::Error(error)) => return Err(error),
+                Err(CallFailure::Cancelled(_)) => {
+                    message.request.change_mut().expect("the message was made of a change").is_retry = false;
+                }
                 Err(CallFailure::HeldBack { wait, error }) => {
                     op.acknowledge();
                     message.request.change_mut().expect("the message was made of a change").is_retry = false;

@@ -17,11 +17,13 @@ use parking_lot::Mutex;
 
 use self::followers::Followers;
 use self::node_poll::NodePollers;
+use crate::boot_clock::BootInstant;
 use crate::change_record::{ChangeProgress, ChangeRecord};
 use crate::cluster_choice;
 use crate::copies::CopyTable;
 use crate::fragments::FragmentMaps;
 use crate::held_back::HeldBackCalls;
+use crate::known_servers::KnownServers;
 use crate::leases::HeldLeases;
 use crate::mount_state::MountState;
 use crate::previous_session::SessionFile;
@@ -63,6 +65,9 @@ pub(crate) struct ClusterConnection {
     pub(crate) fragments: FragmentMaps,
     pub(crate) snapshots: SnapshotInodes,
     pub(crate) state: MountState,
+    known_servers: KnownServers,
+    /// When this process began to connect.
+    pub(crate) opened: BootInstant,
     /// The session of the predecessor, if this process continues it.
     pub(crate) inherited_session: OnceLock<Arc<ClientSession>>,
     pub(crate) unfinished_changes: Mutex<Vec<UnfinishedChange>>,
@@ -83,8 +88,13 @@ impl ClusterConnection {
         addresses: &str,
         policy: RetryPolicy,
         state: MountState,
+        outage_timeout: Option<Duration>,
     ) -> Result<ClusterConnection, FsError> {
-        let router = Router::new(addresses.split(','), pool);
+        let (known_servers, seeds) = KnownServers::inherit(&state, addresses)?;
+        let router = Router::new(seeds.iter().map(String::as_str), pool);
+        if let Some(timeout) = outage_timeout {
+            router.supervisor.waits().set_timeout(timeout);
+        }
         let mut connection = ClusterConnection {
             workers: router.supervisor.group(),
             router,
@@ -105,22 +115,42 @@ impl ClusterConnection {
             fragments: FragmentMaps::default(),
             snapshots: SnapshotInodes::inherit(&state)?,
             state,
+            known_servers,
+            opened: BootInstant::now(),
             inherited_session: OnceLock::new(),
             unfinished_changes: Mutex::default(),
         };
-        let deadline = Instant::now() + policy.deadline.min(CONNECT_TIME_MAX);
+        let deadline = connection.connect_deadline();
         let map = connection.call(ROOT_SLOT, ReadShardMap, deadline).await?;
         connection.router.adopt(cluster_choice::ask_seeds(&connection.router, map).await?);
         if connection.router.pool().tenant().is_some() {
             connection.root = connection.tenant_root(deadline).await?;
         }
+        connection.save_servers();
         Ok(connection)
+    }
+
+    pub(crate) fn save_servers(&self) {
+        self.known_servers.save(|| self.router.addresses());
+    }
+
+    fn connect_deadline(&self) -> Instant {
+        Instant::now() + self.outage_timeout().unwrap_or(self.policy.deadline.min(CONNECT_TIME_MAX))
+    }
+
+    /// Below that level, the answer to a cancellation looks like the success of some changes.
+    pub(crate) fn cancels_changes(&self) -> bool {
+        self.outage_timeout().is_some() && self.router.level() >= FeatureLevel::KEPT_REPLIES
+    }
+
+    pub(crate) fn outage_timeout(&self) -> Option<Duration> {
+        self.router.supervisor.waits().timeout()
     }
 
     /// Asks for the root of this client's tenant, and waits while a new tenant's tree is counted.
     async fn tenant_root(&self, deadline: Instant) -> Result<InodeId, FsError> {
         loop {
-            match self.call(ROOT_SLOT, ReadRoot, Instant::now() + self.policy.deadline.min(CONNECT_TIME_MAX)).await {
+            match self.call(ROOT_SLOT, ReadRoot, self.connect_deadline()).await {
                 Err(error) if error.errno != Errno::EAGAIN => return Err(error),
                 Err(error) if Instant::now() >= deadline => return Err(FsError::unavailable(error.detail)),
                 Err(_) => tokio::time::sleep(COUNTING_PAUSE).await,
@@ -131,7 +161,7 @@ impl ClusterConnection {
 
     /// The deadline of a call that starts now.
     pub(crate) fn deadline(&self) -> Instant {
-        Instant::now() + self.policy.deadline
+        Instant::now() + self.outage_timeout().unwrap_or(self.policy.deadline)
     }
 
     /// Wraps a request that the client makes for no particular user.
@@ -156,7 +186,20 @@ impl ClusterConnection {
         message: &'a mut RequestMessage,
         deadline: Instant,
     ) -> BoxFuture<'a, Result<Response, CallFailure>> {
-        retry::call((&self.router, &self.leases, &self.held_back), slot, message, &self.policy, deadline)
+        retry::call((&self.router, &self.leases, &self.held_back), slot, message, &self.policy, deadline, None)
+    }
+
+    /// Like [`ClusterConnection::send`]. A client that waits through outages fails early if `op`
+    /// blocks the window, and then asks for the change's fate.
+    pub(crate) fn send_change<'a>(
+        &'a self,
+        slot: SlotId,
+        message: &'a mut RequestMessage,
+        deadline: Instant,
+        op: &'a PendingOp,
+    ) -> BoxFuture<'a, Result<Response, CallFailure>> {
+        let op = self.cancels_changes().then_some(op);
+        retry::call((&self.router, &self.leases, &self.held_back), slot, message, &self.policy, deadline, op)
     }
 
     /// Sends a request for no particular user, and returns its typed answer.
@@ -179,7 +222,12 @@ impl ClusterConnection {
             // Ignore the result: the long call reports damage and refusals itself.
             Ok(_) | Err(_) => {}
         }
-        self.call_patiently(slot, request, deadline.saturating_duration_since(Instant::now()), deadline).await
+        let mut attempt = deadline.saturating_duration_since(Instant::now());
+        // Such a client's deadline is too far to notice a lost answer.
+        if self.outage_timeout().is_some() {
+            attempt = attempt.min(self.policy.deadline);
+        }
+        self.call_patiently(slot, request, attempt, deadline).await
     }
 
     /// Like [`ClusterConnection::call`], but each attempt may take this long.
@@ -193,7 +241,8 @@ impl ClusterConnection {
         let policy = RetryPolicy { attempt, deadline: attempt, ..self.policy };
         let mut message = self.message(request);
         R::Answer::from_response(
-            retry::call((&self.router, &self.leases, &self.held_back), slot, &mut message, &policy, deadline).await?,
+            retry::call((&self.router, &self.leases, &self.held_back), slot, &mut message, &policy, deadline, None)
+                .await?,
         )
     }
 }

@@ -14,6 +14,7 @@ mod copies;
 mod fragments;
 mod held_back;
 mod holdings;
+mod known_servers;
 mod leases;
 mod link_rounds;
 pub mod meta;

@@ -4,7 +4,7 @@
 //!
 //! Invariants: a change takes effect once, however often it is sent. A read sees every change that
 //! was acknowledged before. Every call ends within the policy's deadline, unless a server holds it
-//! back.
+//! back, or the client waits through outages.
 
 mod access;
 mod admin;
@@ -84,7 +84,7 @@ impl Meta {
 
     /// Like [`Meta::connect`], using the connections of `pool`.
     pub fn connect_by(pool: Pool, address: &str, policy: RetryPolicy) -> BoxFuture<'_, Result<Meta, FsError>> {
-        Meta::connect_with_state(pool, address, policy, MountState::default())
+        Meta::connect_with_state(pool, address, policy, MountState::default(), None)
     }
 
     /// The same connection, whose reads and changes tell the servers that `user` asks. This does

@@ -33,7 +33,7 @@ const STATE_BYTES_MAX: u64 = 2 << 30;
 /// Each process may use this many bits for its handles and other numbers.
 const NUMBER_BITS: u32 = 40;
 /// Only the rare records of whole deliveries and hand-overs are larger.
-const BUFFER_BYTES_MAX: usize = 4096;
+const BUFFER_BYTES_MAX: usize = 128 << 10;
 
 thread_local! {
     /// A create saves several records, and an allocation costs as much as encoding one.
@@ -75,6 +75,8 @@ pub enum StateKind {
     UnansweredRemoval = 29,
     MappedPages = 30,
     OpenDatabase = 31,
+    Servers = 32,
+    JournalEntry = 33,
 }
 
 /// The content of the records of one kind.
@@ -199,6 +201,13 @@ impl StateRecord {
         let (shared, cell) = self.0.as_ref().expect("the record exists");
         let value = codec::decode(Format::MountState, shared.records.lock().arena.content(*cell));
         value.map_err(|error| FsError::bug(format!("a mount's record of kind {:?} is unreadable: {error}", T::KIND)))
+    }
+
+    /// Removes the record even during a take-over. No successor may need it.
+    pub fn remove_at_once(mut self) {
+        if let Some((shared, cell)) = self.0.take() {
+            shared.records.lock().arena.free(cell);
+        }
     }
 
     pub fn remove(&mut self) {

@@ -79,7 +79,7 @@ fn is_recent(time: Option<Instant>) -> bool {
 }
 
 /// Whether no program depends on the answer.
-fn is_background(request: &Request) -> bool {
+pub(crate) fn is_background(request: &Request) -> bool {
     matches!(
         request,
         Request::File(

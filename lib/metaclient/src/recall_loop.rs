@@ -201,6 +201,7 @@ impl RecallLoop {
         }
         self.slots = connection.router.slots(self.shard);
         drop_leases_of_split_shards(connection);
+        connection.save_servers();
         keep_alive::ask_new_shards(connection, &self.session);
     }
 

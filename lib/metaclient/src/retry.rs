@@ -14,13 +14,16 @@ use std::time::{Duration, Instant};
 use futures::future::BoxFuture;
 use pando_metrics::{CLIENT, Wait, note_op_id, request_kind};
 use pando_rpc::RpcError;
+use pando_tasks::Dependency;
 use pando_types::request::{FileRequest, Request, RequestMessage, Response, ResponseMessage};
 use pando_types::withdrawn::Withdrawn;
-use pando_types::{ErrorKind, FsError, MapEpoch, Reply, ShardId, SlotId};
+use pando_types::{Command, Errno, ErrorKind, FsError, MapEpoch, Reply, ShardId, SlotId};
 
 use crate::held_back::HeldBackCalls;
 use crate::leases::HeldLeases;
+use crate::outages::is_background;
 use crate::router::Router;
+use crate::session::PendingOp;
 
 /// How long and how often to try.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,6 +56,11 @@ const REDIRECTS_AT_ONCE: u32 = 3;
 /// The longest wait that a server can ask of a held-back call. The call waits up to twice that.
 const HELD_BACK_WAIT_MS_MAX: u64 = 1000;
 
+/// A call that has failed for this long pauses for up to [`OUTAGE_PAUSE`] more between attempts,
+/// so that thousands of waiting mounts leave the servers room to start.
+const OUTAGE_AFTER: Duration = Duration::from_secs(30);
+const OUTAGE_PAUSE: Duration = Duration::from_secs(1);
+
 /// Why a call has no answer.
 #[derive(Debug)]
 pub(crate) enum CallFailure {
@@ -61,6 +69,8 @@ pub(crate) enum CallFailure {
     /// A change is held back and no attempt was applied. The caller sends it again after `wait`
     /// with a new op id, so that it does not block the session's window meanwhile.
     HeldBack { wait: Duration, error: FsError },
+    /// A change was cancelled without an effect. The caller sends it again with a new op id.
+    Cancelled(FsError),
     /// Any other error. The caller must not retry.
     Error(FsError),
 }
@@ -68,7 +78,8 @@ pub(crate) enum CallFailure {
 impl From<CallFailure> for FsError {
     fn from(failure: CallFailure) -> FsError {
         match failure {
-            CallFailure::Stale { error, .. } | CallFailure::HeldBack { error, .. } | CallFailure::Error(error) => error,
+            CallFailure::Stale { error, .. } | CallFailure::HeldBack { error, .. } => error,
+            CallFailure::Cancelled(error) | CallFailure::Error(error) => error,
         }
     }
 }
@@ -82,28 +93,28 @@ enum NextStep {
 }
 
 /// Sends a request to the leader of the slot's shard until it is answered or `deadline` has passed.
+/// It fails earlier if `op` keeps the changes for other shards out of the session's window.
 pub(crate) fn call<'a>(
     (router, leases, held_back): (&'a Router, &'a HeldLeases, &'a HeldBackCalls),
     slot: SlotId,
     message: &'a mut RequestMessage,
     policy: &'a RetryPolicy,
     mut deadline: Instant,
+    op: Option<&'a PendingOp>,
 ) -> BoxFuture<'a, Result<Response, CallFailure>> {
     Box::pin(Wait::Metadata.during(async move {
         note_op_id(&message.request);
         let (mut attempts, mut first_sent) = (Attempts::default(), None);
+        let mut outage = router.supervisor.waits().begin(Dependency::Metadata);
         loop {
             check_answerable(router, &message.request).map_err(CallFailure::Error)?;
             let address = router.address(slot);
-            message.cluster = router.cluster();
-            message.incarnation = router.incarnation();
-            message.epoch = router.epoch();
-            message.generation = router.generation();
+            stamp(router, message);
             let sent = Instant::now();
             let begun = *first_sent.get_or_insert(sent);
             let left = deadline.saturating_duration_since(sent);
             let recall_count = leases.recall_count();
-            let next = match router.pool().call(&address, message, policy.attempt.min(left)).await {
+            let next = match router.call(&address, message, policy.attempt.min(left)).await {
                 Ok(mut answer) => {
                     observe(router, &address, &answer, sent);
                     leases.note_written_elsewhere(&answer.written_elsewhere);
@@ -123,10 +134,7 @@ pub(crate) fn call<'a>(
                     attempts.after_rpc_error(router, slot, &address, error, policy)
                 }
             };
-            if let Some(kind) = request_kind(&message.request) {
-                CLIENT.metadata_calls.add(kind, sent.elapsed());
-                CLIENT.metadata_retries.inc_by(u64::from(matches!(next, NextStep::After(..))));
-            }
+            count_attempt(&message.request, sent, &next);
             message.request.mark_as_retry();
             match next {
                 NextStep::Return(result) => return result,
@@ -139,16 +147,52 @@ pub(crate) fn call<'a>(
                     tokio::time::sleep(wait).await;
                     deadline = deadline.max(Instant::now() + policy.deadline);
                 }
+                NextStep::After(_, reason) if is_not_the_holder(&message.request, &reason) => {
+                    return Err(CallFailure::Error(FsError::user(Errno::ESTALE)));
+                }
                 NextStep::After(wait, reason) => {
                     router.outages.note_failed_attempt();
-                    if Instant::now() + wait >= deadline {
+                    if Instant::now() + wait >= deadline || must_end_early(router, policy, op, begun.elapsed()) {
                         return Err(attempts.timed_out(router, &address, &reason));
                     }
-                    tokio::time::sleep(wait).await;
+                    if !is_background(&message.request) {
+                        outage.note_failure(attempts.outage.as_ref().unwrap_or(&reason));
+                    }
+                    tokio::time::sleep(wait + outage_pause(begun.elapsed())).await;
                 }
             }
         }
     }))
+}
+
+fn stamp(router: &Router, message: &mut RequestMessage) {
+    message.cluster = router.cluster();
+    message.incarnation = router.incarnation();
+    message.epoch = router.epoch();
+    message.generation = router.generation();
+}
+
+fn count_attempt(request: &Request, sent: Instant, next: &NextStep) {
+    if let Some(kind) = request_kind(request) {
+        CLIENT.metadata_calls.add(kind, sent.elapsed());
+        CLIENT.metadata_retries.inc_by(u64::from(matches!(next, NextStep::After(..))));
+    }
+}
+
+/// Below level 4 a shard answers a former holder as if a retry could help.
+fn is_not_the_holder(request: &Request, reason: &str) -> bool {
+    let Request::File(FileRequest::ApplyChange(change)) = request else { return false };
+    matches!(change.envelope.command, Command::Deliver(_) | Command::ReserveInodes { .. })
+        && reason.contains("the directory is delegated to another client")
+}
+
+fn must_end_early(router: &Router, policy: &RetryPolicy, op: Option<&PendingOp>, waited: Duration) -> bool {
+    (waited >= policy.deadline && router.supervisor.waits().is_stopped())
+        || (waited >= policy.attempt && op.is_some_and(PendingOp::blocks_window))
+}
+
+fn outage_pause(waited: Duration) -> Duration {
+    if waited < OUTAGE_AFTER { Duration::ZERO } else { jittered(OUTAGE_PAUSE) }
 }
 
 /// Fails if it is useless to send a request.
@@ -188,7 +232,7 @@ pub(crate) async fn call_once(
 ) -> Result<Response, FsError> {
     router.check_usable()?;
     let sent = Instant::now();
-    let answer = router.pool().call(address, message, time_max).await?;
+    let answer = router.call(address, message, time_max).await?;
     observe(router, address, &answer, sent);
     leases.note_written_elsewhere(&answer.written_elsewhere);
     answer.result.inspect_err(|error| note_shut_out(router, error))

@@ -4,13 +4,15 @@
 //! and never causes a wrong answer.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use dashmap::DashSet;
-use pando_rpc::Pool;
+use pando_rpc::{Detours, Pool, RpcError};
 use pando_tasks::Supervisor;
 use pando_types::epoch::{Generation, Incarnation, MapEpoch};
+use pando_types::request::{RequestMessage, ResponseMessage};
 use pando_types::shard_map::{ClusterTag, Shard, ShardMap};
 use pando_types::{FeatureLevel, FsError, NodeId, ShardId, SlotId};
 use parking_lot::RwLock;
@@ -22,7 +24,8 @@ pub(crate) type SlotsByShard = BTreeMap<ShardId, Vec<(SlotId, SlotId)>>;
 
 /// The routing state of a client.
 pub(crate) struct Router {
-    pool: Pool,
+    pool: Arc<Pool>,
+    detours: Arc<Detours>,
     /// The configured addresses. They are used until there is a map, and if no replica answers.
     seeds: Vec<String>,
     /// The index of the current seed, modulo their number.
@@ -69,7 +72,10 @@ pub fn check_no_panic(supervisor: &Supervisor) -> Result<(), FsError> {
 impl Router {
     /// `seeds` must not be empty.
     pub(crate) fn new<'a>(seeds: impl IntoIterator<Item = &'a str>, pool: Pool) -> Router {
+        let pool = Arc::new(pool);
+        let supervisor = Supervisor::default();
         Router {
+            detours: Detours::new(pool.clone(), supervisor.clone()),
             pool,
             seeds: seeds.into_iter().map(|seed| seed.trim().to_owned()).collect(),
             seed: AtomicUsize::new(0),
@@ -79,7 +85,7 @@ impl Router {
             avoided: AvoidedServers::default(),
             outages: ShardOutages::default(),
             shut_out: OnceLock::new(),
-            supervisor: Supervisor::default(),
+            supervisor,
             level: 0.into(),
         }
     }
@@ -92,6 +98,24 @@ impl Router {
 
     pub(crate) fn pool(&self) -> &Pool {
         &self.pool
+    }
+
+    /// Makes one attempt, through another node if the link to this one is broken.
+    pub(crate) async fn call(
+        &self,
+        address: &str,
+        message: &RequestMessage,
+        timeout: Duration,
+    ) -> Result<ResponseMessage, RpcError> {
+        let direct = || self.pool.call(address, message, timeout);
+        self.detours.call(address, message, timeout, direct, || self.forwarders()).await
+    }
+
+    fn forwarders(&self) -> Vec<String> {
+        if self.level() < FeatureLevel::FORWARDING {
+            return Vec::new();
+        }
+        self.read(|table| table.map.iter().flat_map(|map| &map.nodes).map(|node| node.address.clone()).collect())
     }
 
     pub(crate) fn seeds(&self) -> &[String] {

@@ -64,6 +64,8 @@ pub struct SentCommit {
     /// `None` if the session has ended.
     pub(crate) op: Option<Arc<PendingOp>>,
     was_unanswered: AtomicBool,
+    /// [`Reply::Done`] may be its own reply. Otherwise it is that of a cancellation below level 4.
+    pub(crate) may_be_done: bool,
     pub(crate) fate: OnceLock<CommitFate>,
     /// Held while the shard is asked, because all changes for that shard want the answer.
     pub(crate) asking: tokio::sync::Mutex<()>,
@@ -71,7 +73,19 @@ pub struct SentCommit {
 
 impl SentCommit {
     pub(crate) fn new(id: CommitId, op: Option<Arc<PendingOp>>) -> SentCommit {
-        SentCommit { id, op, was_unanswered: false.into(), fate: OnceLock::new(), asking: Default::default() }
+        SentCommit {
+            id,
+            op,
+            was_unanswered: false.into(),
+            fate: OnceLock::new(),
+            may_be_done: false,
+            asking: Default::default(),
+        }
+    }
+
+    /// For a change of any kind, from feature level 4 on.
+    pub(crate) fn of_any_change(id: CommitId, op: Option<Arc<PendingOp>>) -> SentCommit {
+        SentCommit { may_be_done: true, ..SentCommit::new(id, op) }
     }
 
     /// For a server's stand-in in tests.

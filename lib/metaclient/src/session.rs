@@ -277,6 +277,11 @@ impl PendingOp {
         self.session.lock().acked()
     }
 
+    /// Whether so many later operations have begun that the next ones will wait for this one.
+    pub(crate) fn blocks_window(&self) -> bool {
+        self.session.lock().next - self.sequence > SESSION_WINDOW_OPS / 2
+    }
+
     /// Stops blocking the window, so that a shard that is down does not stop the others. The reply
     /// stays unacknowledged only until the window passes it.
     pub(crate) fn park(&self) {

@@ -1,11 +1,12 @@
-//! Logs the problems of a client's background workers, and reports them to the cluster.
+//! Logs the problems of a client's background workers, and reports them and its outages to the
+//! cluster.
 //!
 //! Invariant: a healthy client sends nothing, except for one empty report after a problem.
 
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 
-use pando_tasks::{Worker, WorkerKind, WorkerProblem};
+use pando_tasks::{Outage, Worker, WorkerKind, WorkerProblem};
 use pando_types::worker_report::{ReportWorkers, StuckWorker, WATCHDOG_INTERVAL};
 
 use crate::connection::{ClusterConnection, ROOT_SLOT};
@@ -27,7 +28,8 @@ async fn run(worker: Worker, connection: Weak<ClusterConnection>) {
 async fn report(connection: &ClusterConnection, had_problems: bool) -> bool {
     let supervisor = &connection.router.supervisor;
     supervisor.log_changes();
-    let stuck = Vec::from_iter(supervisor.problems().iter().map(describe));
+    let mut stuck = Vec::from_iter(supervisor.problems().iter().map(describe));
+    stuck.extend(supervisor.waits().outages().iter().map(describe_outage));
     let has_problems = !stuck.is_empty();
     if has_problems || had_problems {
         let deadline = Instant::now() + WATCHDOG_INTERVAL / 2;
@@ -45,4 +47,8 @@ fn describe(problem: &WorkerProblem) -> StuckWorker {
         is_stalled: problem.is_stalled(),
         age_seconds: problem.age.as_secs(),
     }
+}
+
+fn describe_outage(outage: &Outage) -> StuckWorker {
+    StuckWorker { name: outage.dependency.name().into(), is_stalled: true, age_seconds: outage.age.as_secs() }
 }

@@ -248,9 +248,7 @@ impl Vfs {
     }
 
     async fn release_handle(&self, handle: u64) {
-        if self.appending.remove(&HandleId(handle)).is_some() {
-            self.repeats.forget_appends(handle);
-        }
+        self.appending.remove(&HandleId(handle));
         self.executing_files.released(handle);
         self.pages.close(handle);
         self.local_copies.iter().for_each(|local_copies| local_copies.close(handle));

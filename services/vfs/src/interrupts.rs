@@ -71,6 +71,11 @@ impl RequestEffect {
         }
     }
 
+    /// A commit goes on by itself, and a lookup or a handle is counted only after the last wait.
+    pub(crate) fn can_be_dropped(self) -> bool {
+        matches!(self, RequestEffect::Query | RequestEffect::Use(_) | RequestEffect::PageRead | RequestEffect::Sync)
+    }
+
     /// Whether this request must wait for an abandoned request that is still running. The kernel
     /// has released the locks that would order the two.
     pub(crate) fn must_wait_for(self, abandoned: RequestEffect) -> bool {

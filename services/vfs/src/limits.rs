@@ -9,6 +9,10 @@ pub(crate) const HANDLED_SIGNAL_GRACE: Duration = Duration::from_secs(1);
 /// How long a request must stall before it fails with an EINTR that the program may not expect.
 /// Longer than an election or the recall of a lease.
 pub(crate) const STALL_GRACE: Duration = Duration::from_secs(5);
+/// How long a failed process waits for its last `close`, once calls wait for an outage.
+pub(crate) const FAILED_EXIT_GRACE: Duration = Duration::from_secs(2);
+/// Beyond this many abandoned requests, those that change nothing are dropped.
+pub(crate) const ABANDONED_MAX: usize = 64;
 /// How often an interrupted thread's signals are read: the kernel reports only the first one.
 pub(crate) const SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 

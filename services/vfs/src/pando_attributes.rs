@@ -61,6 +61,8 @@ impl MountReport<'_> {
 
     fn add_own_metrics(&self, page: &mut Page) {
         page.number("read_ahead_bytes", "The kernel's read-ahead for newly opened files", self.read_ahead_bytes);
+        let has_unsaved = u64::from(self.client.has_unsaved_changes());
+        page.number("unsaved_changes", "1 if only this mount has some accepted data or directory entries", has_unsaved);
         page.number("mount_crashes_total", "Restarts of the mount after a crash", self.restarts.crashes);
         page.number("mount_replacements_total", "Restarts of the mount by --replace", self.restarts.replacements);
     }

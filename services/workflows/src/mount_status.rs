@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::mpsc;
 use std::time::Duration;
 
-use pando_types::pando_attributes::{FileOrigin, OUTAGE, PandoAttribute};
+use pando_types::pando_attributes::{FileOrigin, OUTAGE, PandoAttribute, WAITS};
 use serde_json::Number;
 
 use crate::attributes;
@@ -40,6 +40,11 @@ pub fn figure(sample: &MetricSample, name: &str) -> f64 {
 /// Why calls on a mount wait, if a shard is down.
 pub fn outage(point: &Path) -> Option<String> {
     String::from_utf8(read_name(point, OUTAGE).ok()?).ok().filter(|cause| !cause.is_empty())
+}
+
+/// A sentence for each thing that calls on a mount wait for.
+pub fn waits(point: &Path) -> Vec<String> {
+    String::from_utf8_lossy(&read_name(point, WAITS).unwrap_or_default()).lines().map(str::to_owned).collect()
 }
 
 fn read(point: &Path, attribute: PandoAttribute) -> io::Result<Vec<u8>> {

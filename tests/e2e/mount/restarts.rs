@@ -54,7 +54,7 @@ fn without_resend_a_crash_fails_open_calls_and_unsaved_files() {
     holder.lock().unwrap();
     let [saved, waiter] = ["saved", "lock"].map(|name| File::open(setup.mount(1).join(name)).unwrap());
     let mut unsaved = File::create(setup.mount(1).join("unsaved")).unwrap();
-    unsaved.write_all(b"lost").unwrap();
+    unsaved.write_all(&content).unwrap();
 
     let waiting = thread::Builder::new().name("lock-waiter".into()).spawn(move || waiter.lock()).unwrap();
     wait_for("the request for the lock", DEADLINE, || is_asleep("lock-waiter").then_some(()));

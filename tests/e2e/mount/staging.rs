@@ -129,7 +129,8 @@ fn prune_keeps_the_last_whole_checkpoint_after_a_mount_finds_its_staged_bytes_go
 fn copy_that_shares_lost_staged_data_is_damaged_too() {
     needs::pando();
     let folder = scratch();
-    let setup = SingleServer::start_with(1, &["--staging", folder.path().to_str().unwrap(), "--staged", "/"]);
+    let flags = ["--staging", folder.path().to_str().unwrap(), "--staged", "/", "--outage-timeout", "7s"];
+    let setup = SingleServer::start_with(1, &flags);
     let last = setup.mount(0).join("last");
     fs::rename(setup.objects(), setup.objects().with_extension("away")).unwrap();
     fs::write(&last, seeded(1, 2 << 20)).unwrap();

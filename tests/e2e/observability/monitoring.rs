@@ -41,7 +41,7 @@ fn up(args: &[&str]) -> Pando {
 fn metrics_count_the_work_and_are_documented() {
     let (port, cache) = (Port::free(), tempfile::tempdir().unwrap());
     let cache = cache.path().to_str().unwrap();
-    let pando = up(&["--http", &port.address(), "--no-cache", "--local-cache", cache]);
+    let pando = up(&["--http", &port.address(), "--no-cache", "--local-cache", cache, "--outage-timeout", "5s"]);
     (0..20).for_each(|n| fs::create_dir(pando.path(format!("secret-{n}"))).unwrap());
     fs::write(pando.path("secret"), vec![7; 3 << 20]).unwrap();
     let metrics = wait_for("a read hits the local cache", DEADLINE, || {

@@ -242,7 +242,7 @@ def test_extract_names_a_file_that_was_damaged_in_the_point():
         for name in ["whole", "damaged"]:
             (mount / "work" / name).write_text("saved")
         file = os.open(mount / "work/damaged", os.O_WRONLY)
-        os.write(file, b"lost")
+        os.write(file, b"lost" * 25_000)
         service.crash()
         with pytest.raises(OSError, match="Input/output"):
             os.close(file)

@@ -147,7 +147,9 @@ fn put(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
 fn store_outage_gives_eio_and_keeps_the_old_content() {
     needs::pando();
     let mut server = S3Server::start();
-    let mut pando = Pando::up_with(server.options(SECRET));
+    let mut options = server.options(SECRET);
+    options.envs.push(pando_tests::pando::outage_timeout());
+    let mut pando = Pando::up_with(options);
     let paths: Vec<PathBuf> = ["packed", "large"].iter().map(|name| pando.path(name)).collect();
     put(&paths[0], &seeded(1, 100_000)).unwrap();
     put(&paths[1], &seeded(1, 9 << 20)).unwrap();

@@ -8,12 +8,12 @@ from pathlib import Path
 import harness
 import pytest
 
-from .support import errno_of
+from .support import LARGE, errno_of
 
 
 def damage(mount, path):
     file = os.open(path, os.O_WRONLY | os.O_CREAT)
-    os.write(file, b"unsaved")
+    os.write(file, LARGE)
     mount.crash()
     assert errno_of(os.close, file) == errno.EIO
 

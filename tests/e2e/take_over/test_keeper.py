@@ -157,11 +157,13 @@ def test_failed_cache_disk_does_not_end_the_mount(up, start, other):
 
 
 @pytest.mark.parametrize("is_forced", [False, True])
-def test_callers_get_an_error_if_no_worker_can_start(up, start, other, is_forced):
-    staging = up.folder / f"staging-{other.name}"
-    mount = start("--staging", staging, env=None if is_forced else FAST)
-    shutil.rmtree(staging)
-    staging.touch()
+def test_callers_get_an_error_if_no_worker_can_start(start, is_forced):
+    mount = start(env=None if is_forced else FAST)
+    for descriptor in os.scandir(f"/proc/{mount.pid}/fd"):
+        if "pando-state" in os.readlink(descriptor):
+            # This marks the state as incomplete.
+            with open(descriptor, "r+b") as state:
+                state.write(b"\1")
     os.kill(mount.serving_pid, signal.SIGKILL)
     with ThreadPoolExecutor() as pool:
         waiting = pool.submit(errno_of, os.listdir, mount.point)

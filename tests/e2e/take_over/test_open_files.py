@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 import harness
 import pytest
 
-from .support import errno_of, is_locked, replace
+from .support import LARGE, errno_of, is_locked, replace
 
 BYTES = random.Random(1).randbytes(5 << 20)
 
@@ -107,6 +107,17 @@ def test_replacement_publishes_no_half_file(mount, other, size):
     assert (other / "latest").read_bytes() == BYTES[:size] * 2
 
 
+@pytest.mark.parametrize("flags", [os.O_TRUNC, os.O_APPEND, 0])
+def test_small_writes_survive_crashes_and_replacements(mount, other, flags):
+    (other / "log").write_text("old")
+    log = os.open(mount.point / "log", os.O_WRONLY | flags)
+    for restart in (harness.Mount.crash, harness.Mount.crash, replace, harness.Mount.crash):
+        os.write(log, b"1")
+        restart(mount)
+    os.close(log)
+    assert (other / "log").read_text() == ("old1111" if flags == os.O_APPEND else "1111")
+
+
 def test_crash_fails_only_the_files_with_unsaved_bytes(mount, other):
     for name in ("replaced", "log"):
         (other / name).write_text("old")
@@ -115,8 +126,8 @@ def test_crash_fails_only_the_files_with_unsaved_bytes(mount, other):
     log = os.open(mount.point / "log", os.O_WRONLY | os.O_APPEND)
     os.write(saved, b"1")
     os.fsync(saved)
-    os.write(replaced, b"1")
-    os.write(log, b"1")
+    os.write(replaced, LARGE)
+    os.write(log, LARGE)
     mount.crash()
     written = [errno_of(os.write, file, b"2") for file in (saved, replaced, log)]
     assert written == [None, errno.EIO, None]
@@ -135,16 +146,16 @@ def test_crash_fails_only_the_files_with_unsaved_bytes(mount, other):
 @pytest.mark.parametrize("flags", [os.O_SYNC, os.O_DSYNC, os.O_SYNC | os.O_APPEND, 0])
 def test_synchronous_write_is_saved_when_it_returns(mount, other, flags):
     file = os.open(mount.point / "f", os.O_WRONLY | os.O_CREAT | flags)
-    os.pwritev(file, [b"kept"], 0, 0 if flags else os.RWF_DSYNC)
+    os.pwritev(file, [LARGE], 0, 0 if flags else os.RWF_DSYNC)
     mount.crash()
     os.close(file)
-    assert (other / "f").read_text() == "kept"
+    assert (other / "f").read_bytes() == LARGE
 
 
 def test_loss_of_an_inherited_log_does_not_stop_checkpoints(mount):
     log = os.open(mount.point / "log", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
     replace(mount)
-    os.write(log, b"1")
+    os.write(log, LARGE)
     mount.crash()
     (mount.point / "partial").mkdir()
     (mount.point / "partial").rename(mount.point / "step-1")

@@ -32,7 +32,12 @@ pub const TIME_SCALE: u32 = 4;
 
 /// The variables of a test that waits for a long time-out. All its processes need them.
 pub fn short_times() -> Vec<(String, String)> {
-    vec![("PANDO_TIME_SCALE".into(), TIME_SCALE.to_string())]
+    vec![("PANDO_TIME_SCALE".into(), TIME_SCALE.to_string()), outage_timeout()]
+}
+
+/// The variable for a mount whose calls shall fail in an outage.
+pub fn outage_timeout() -> (String, String) {
+    ("PANDO_OUTAGE_TIMEOUT".into(), "7s".into())
 }
 
 /// The `pando` program: `PANDO_BIN`, or the one in the target folder of this test.

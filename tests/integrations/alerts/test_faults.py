@@ -74,6 +74,7 @@ def start_cluster(folder, stack):
     for role in ("node", "admin", "client"):
         harness.run("cert", role, folder / "ca", folder / role)
     variables = {"PANDO_TLS": str(folder / "admin"), "PANDO_TIME_SCALE": "4"}
+    variables["PANDO_OUTAGE_TIMEOUT"] = "7s"
     pando = harness.Cluster(folder, harness.under_test(variables))
     # On the host's disk, an alert would depend on its free space.
     for node in SERVERS:

@@ -10,6 +10,7 @@ use super::job::Job;
 use super::link::LinkState;
 use super::machine::Machine;
 use crate::net::Rates;
+use crate::world::address;
 use crate::{faults, projects};
 
 #[derive(Debug, Clone, Copy)]
@@ -30,6 +31,12 @@ pub enum Fault {
     FullQuota,
     /// All machines are frozen for longer than the servers remember a closed session.
     HoursOfSilence,
+    /// A replacement while the store is down.
+    ReplacementInMemory,
+    /// A machine is cut off, and then everything is away for a day.
+    DayOfSilence,
+    /// One link to a server is broken, in one direction or in both.
+    BrokenLink,
 }
 
 impl Fault {
@@ -49,8 +56,15 @@ impl Fault {
     pub const REPORTED: &[Fault] =
         &[Fault::Crash, Fault::Crash, Fault::StoreDown, Fault::FullQuota, Fault::Replacement];
     /// These may take data that is not acknowledged yet.
-    pub const LOSSES: &[Fault] =
-        &[Fault::Crash, Fault::Crash, Fault::Crash, Fault::LateSuccessor, Fault::Reboot, Fault::FullQuota];
+    pub const LOSSES: &[Fault] = &[
+        Fault::Crash,
+        Fault::Crash,
+        Fault::Crash,
+        Fault::LateSuccessor,
+        Fault::Reboot,
+        Fault::FullQuota,
+        Fault::ReplacementInMemory,
+    ];
 }
 
 /// Returns when all faults are repaired.
@@ -118,6 +132,13 @@ async fn apply(job: &Job, machine: &Machine, fault: Fault) {
             sleep(Duration::from_secs(10)).await;
             projects::change(world, directory, ProjectChange::Quota(Quota::default())).await;
         }
+        Fault::ReplacementInMemory => {
+            store_outage(job, machine).await;
+            machine.replace_in_memory().await;
+            machine.store_faults.clear();
+        }
+        Fault::DayOfSilence => day_of_silence(job, machine).await,
+        Fault::BrokenLink => break_link(job, machine).await,
         Fault::HoursOfSilence => {
             let all = || job.machines.iter().chain([&job.observer]);
             machine.link.set(LinkState::LosesAnswers);
@@ -128,6 +149,43 @@ async fn apply(job: &Job, machine: &Machine, fault: Fault) {
             machine.link.set(LinkState::Up);
         }
     }
+}
+
+async fn day_of_silence(job: &Job, machine: &Machine) {
+    let all = || job.machines.iter().chain([&job.observer]);
+    machine.link.set(LinkState::Down);
+    sleep(Duration::from_secs(60)).await;
+    job.world.nodes().into_iter().for_each(|node| job.world.crash(node));
+    // The retries of a whole day would take minutes.
+    for _ in 0..24 {
+        sleep(Duration::from_secs(20)).await;
+        all().for_each(|machine| machine.set_frozen(true));
+        sleep(Duration::from_secs(3600)).await;
+        all().for_each(|machine| machine.set_frozen(false));
+    }
+    faults::repair_all(&job.world).await;
+    // The servers search for leaked segments meanwhile.
+    sleep(Duration::from_secs(200)).await;
+    machine.link.set(LinkState::Up);
+}
+
+async fn break_link(job: &Job, machine: &Machine) {
+    let world = &job.world;
+    let leader = world.leader(world.random.pick(&world.map().await.shards).id).await;
+    let others = world.nodes().into_iter().filter(|node| *node != leader).map(address);
+    let other = world.random.pick(&Vec::from_iter(others.chain([machine.name.clone()]))).clone();
+    // The time limit is for this fault alone.
+    world.net.set(Rates::default());
+    let directions = world.random.below(3);
+    if directions != 0 {
+        world.net.cut(&other, &address(leader));
+    }
+    if directions != 1 {
+        world.net.cut(&address(leader), &other);
+    }
+    super::pauses::require_progress(job, machine).await;
+    world.net.heal();
+    sleep(Duration::from_secs(5)).await;
 }
 
 async fn store_outage(job: &Job, machine: &Machine) {

@@ -60,6 +60,24 @@ impl SimFile<'_> {
         Ok(())
     }
 
+    /// As the kernel, which sends the request again to a successor.
+    pub async fn write_through_crashes(&self, request: u64, offset: u64, data: &[u8]) -> Result<(), FsError> {
+        loop {
+            let data = data.to_vec();
+            let written = self.call("write", move |client, handle| async move {
+                if client.appended_earlier(handle, request).is_none() {
+                    client.begin_append(handle, request);
+                    client.write(handle, offset, &data, false).await?;
+                }
+                Ok(())
+            });
+            match written.await {
+                Err(error) if error == crashed() => {}
+                result => return result,
+            }
+        }
+    }
+
     pub async fn read(&self, offset: u64, length: usize) -> Result<Bytes, FsError> {
         self.call("read", move |client, handle| async move { client.read(handle, offset, length).await }).await
     }

@@ -33,6 +33,9 @@ pub struct Scenario {
     pub has_group: bool,
     /// The store must become empty while the mounts are running.
     pub stays_mounted: bool,
+    /// Calls wait through outages, as on a mount with default flags.
+    pub waits: bool,
+    pub needs_three_nodes: bool,
 }
 
 pub struct Job {
@@ -60,6 +63,7 @@ fn random_options(world: &World, scenario: &Scenario) -> MachineOptions {
     MachineOptions {
         sync_names: world.random.one_in(4),
         async_close: world.random.one_in(3) && !scenario.forbids_async_close,
+        outage_timeout: scenario.waits.then_some(Duration::MAX),
         ..MachineOptions::default()
     }
 }
@@ -68,7 +72,7 @@ impl Job {
     pub async fn start(world: Arc<World>, scenario: Scenario) -> Job {
         *world.program.lock().unwrap() = scenario.level.unwrap_or(FeatureLevel::NEWEST);
         // Most of a run's time goes to Raft, which other scenarios test.
-        let nodes = if world.seed.is_multiple_of(4) { 3 } else { 1 };
+        let nodes = if world.seed.is_multiple_of(4) || scenario.needs_three_nodes { 3 } else { 1 };
         world.start_cluster(nodes, world.random.between(1, 3) as usize).await;
         let observer = Machine::boot(&world, "observer", random_options(&world, &scenario)).await;
         let mut directories = Vec::new();

@@ -37,6 +37,7 @@ pub struct Machine {
     pub reboots: Cell<u32>,
     store: Store,
     config: ClientConfig,
+    outage_timeout: Option<Duration>,
     group: Option<Arc<GroupNetwork>>,
     process: watch::Sender<Option<Client>>,
     /// Each request holds it for reading, and a replacement for writing.
@@ -54,6 +55,7 @@ pub struct MachineOptions {
     pub sync_names: bool,
     pub async_close: bool,
     pub has_staging: bool,
+    pub outage_timeout: Option<Duration>,
     pub group: Option<Arc<GroupNetwork>>,
 }
 
@@ -68,7 +70,7 @@ impl Keeper for NoCache {
 
 impl Machine {
     pub async fn boot(world: &Arc<World>, name: &str, options: MachineOptions) -> Machine {
-        let MachineOptions { sync_names, async_close, has_staging, group } = options;
+        let MachineOptions { sync_names, async_close, has_staging, outage_timeout, group } = options;
         let name = format!("{MOUNT}-{name}");
         let random = &world.random;
         let mut config =
@@ -89,6 +91,7 @@ impl Machine {
             reboots: Cell::new(0),
             store: store.with_distance(!random.one_in(3)),
             config,
+            outage_timeout,
             group,
             process: watch::Sender::new(None),
             requests: RwLock::default(),
@@ -167,6 +170,13 @@ impl Machine {
         }
     }
 
+    /// As `pando mount --replace` while the store takes nothing. Waiting calls are not repeated.
+    pub async fn replace_in_memory(&self) {
+        if self.client().hand_over_in_memory(|| ()).is_ok() {
+            self.crash(Duration::ZERO).await;
+        }
+    }
+
     /// Returns the state as a successor finds it.
     fn kill(&self, client: Client) -> MountState {
         client.meta().supervisor().set_suspended(true);
@@ -184,7 +194,9 @@ impl Machine {
         for _ in 0..10 {
             let pool =
                 Pool::with_transport(self.link.clone()).with_member_network(self.group.clone().unwrap_or_default());
-            let Ok(meta) = Meta::connect_with_state(pool, &seeds, self.config.retry, state.clone()).await else {
+            let Ok(meta) =
+                Meta::connect_with_state(pool, &seeds, self.config.retry, state.clone(), self.outage_timeout).await
+            else {
                 state = reopen(&state);
                 continue;
             };

@@ -21,7 +21,7 @@ impl FileState {
 
     /// What a successor cannot learn from the locks that this client still holds.
     pub(crate) fn fencing_to_save(&self) -> Option<Fencing> {
-        let may_be_lost = self.fence().is_some() && self.active.is_some();
+        let may_be_lost = self.fence().is_some() && !self.is_clean();
         (may_be_lost || self.fencing.last_fenced_handle.is_some()).then_some(self.fencing)
     }
 

@@ -86,7 +86,7 @@ impl SealedBlock {
     }
 
     /// A block that a predecessor has stored in a segment of its own.
-    pub(super) fn inherited(sequence: u64, location: SegmentLocation, claim: Option<SegmentClaim>) -> Arc<SealedBlock> {
+    fn inherited(sequence: u64, location: SegmentLocation, claim: Option<SegmentClaim>) -> Arc<SealedBlock> {
         let contents = Contents { memory: None, location: Some(location), commit_sent: false, claim };
         let status = watch::Sender::new(BlockStatus::Stored);
         Arc::new(SealedBlock {
@@ -113,7 +113,7 @@ impl SealedBlock {
         })
     }
 
-    /// Waits until no upload of the block is running. The store's retry policy limits the wait.
+    /// Waits until no upload of the block is running.
     pub(crate) async fn wait_for_upload(&self) -> BlockStatus {
         let mut watch = self.status.subscribe();
         match watch.wait_for(|p| *p != BlockStatus::Storing).await {
@@ -232,7 +232,35 @@ pub(crate) struct BlockPiece {
     pub(crate) at: u64,
 }
 
+/// A piece in a segment, as a successor gets it.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct StoredPiece {
+    offset: u64,
+    length: u64,
+    at: u64,
+    pub(super) sequence: u64,
+    location: SegmentLocation,
+}
+
+impl StoredPiece {
+    /// `blocks` has those of the earlier pieces, by their sequence numbers.
+    pub(super) fn restore(
+        self,
+        blocks: &mut BTreeMap<u64, Arc<SealedBlock>>,
+        claims: &mut BTreeMap<SegmentId, SegmentClaim>,
+    ) -> BlockPiece {
+        let StoredPiece { offset, length, at, sequence, location } = self;
+        let inherit = || SealedBlock::inherited(sequence, location, claims.remove(&location.segment));
+        BlockPiece { offset, length, block: blocks.entry(sequence).or_insert_with(inherit).clone(), at }
+    }
+}
+
 impl BlockPiece {
+    pub(super) fn as_stored(&self) -> Option<StoredPiece> {
+        let BlockPiece { offset, length, at, ref block } = *self;
+        Some(StoredPiece { offset, length, at, sequence: block.sequence, location: block.location()? })
+    }
+
     /// The extent of this piece, given the location of its block.
     pub(crate) fn extent(&self, location: SegmentLocation) -> Extent {
         let segment_offset = location.base + self.at;

@@ -1,7 +1,8 @@
 //! Describes a file's uncommitted changes to the successor of this process.
 //!
-//! After a crash the successor knows only what is missing. A planned hand-over stores the bytes
-//! first and passes the changes on uncommitted, so that nobody sees a half-replaced file.
+//! After a crash the successor has the file's journal, or else knows only what is missing. A
+//! planned hand-over stores the bytes first and passes the changes on uncommitted, so that nobody
+//! sees a half-replaced file.
 //! Invariant: the range of a summary covers every uncommitted byte.
 
 use std::collections::BTreeMap;
@@ -14,8 +15,8 @@ use crate::file::handle::HandleId;
 use crate::file::receipt::ReplyPosition;
 use crate::file::state::FileState;
 use crate::file::state::pending::PendingChange;
-use crate::file::state::phase::{CommitPhase, Setback};
-use crate::file::state::sealed::{BlockPiece, BlockStatus, SealedBlock, SegmentLocation};
+use crate::file::state::phase::{CommitPhase, JournalHeader, Setback};
+use crate::file::state::sealed::{BlockStatus, StoredPiece};
 use crate::segments::claims::SegmentClaim;
 
 /// What a file loses if the process dies now.
@@ -49,6 +50,8 @@ enum CommitProgress {
         size: u64,
     },
     Sent(SavedReceipt),
+    /// Nothing is missing.
+    Journaled(JournalHeader, Option<SavedReceipt>),
 }
 
 /// A commit that has left, and whose result the file does not have yet.
@@ -61,7 +64,20 @@ pub(crate) struct SavedReceipt {
 
 impl UncommittedSummary {
     pub(crate) fn receipt(&self) -> Option<SavedReceipt> {
-        if let CommitProgress::Sent(receipt) = self.commit { Some(receipt) } else { None }
+        match self.commit {
+            CommitProgress::Sent(receipt) => Some(receipt),
+            CommitProgress::Journaled(_, receipt) => receipt,
+            _ => None,
+        }
+    }
+
+    pub(crate) fn journal(&self) -> Option<JournalHeader> {
+        if let CommitProgress::Journaled(header, _) = self.commit { Some(header) } else { None }
+    }
+
+    /// For stored changes, which release 0.3.0 can take over too.
+    pub(crate) fn without_journal(self) -> UncommittedSummary {
+        UncommittedSummary { commit: CommitProgress::Idle, ..self }
     }
 }
 
@@ -72,15 +88,6 @@ pub(crate) struct StoredChanges {
     pub(crate) attr: Attr,
     pending: PendingChange,
     pieces: Vec<StoredPiece>,
-}
-
-#[derive(Serialize, Deserialize)]
-struct StoredPiece {
-    offset: u64,
-    length: u64,
-    at: u64,
-    sequence: u64,
-    location: SegmentLocation,
 }
 
 impl FileState {
@@ -119,13 +126,17 @@ impl FileState {
     }
 
     fn commit_progress(&self) -> CommitProgress {
-        match self.active.as_ref().map(|active| &active.phase) {
-            None | Some(CommitPhase::Prepared) => CommitProgress::Idle,
-            Some(CommitPhase::Sent(receipt) | CommitPhase::Unanswered(receipt)) => CommitProgress::Sent(SavedReceipt {
+        let receipt = match self.active.as_ref().map(|active| &active.phase) {
+            None | Some(CommitPhase::Prepared) => None,
+            Some(CommitPhase::Sent(receipt) | CommitPhase::Unanswered(receipt)) => Some(SavedReceipt {
                 id: receipt.command.id,
                 position: receipt.position,
                 has_all_changes: self.pending.is_empty(),
             }),
+        };
+        match self.journal_header() {
+            Some(header) => CommitProgress::Journaled(header, receipt),
+            None => receipt.map_or(CommitProgress::Idle, CommitProgress::Sent),
         }
     }
 
@@ -135,11 +146,11 @@ impl FileState {
             return None;
         }
         let mut pieces = Vec::new();
-        for BlockPiece { offset, length, block, at } in self.sealed.iter().cloned() {
-            if block.status() != BlockStatus::Stored {
+        for piece in self.sealed.iter() {
+            if piece.block.status() != BlockStatus::Stored {
                 return None;
             }
-            pieces.push(StoredPiece { offset, length, at, sequence: block.sequence, location: block.location()? });
+            pieces.push(piece.as_stored()?);
         }
         Some(StoredChanges { attr: self.attr.clone(), pending: self.pending.clone(), pieces })
     }
@@ -148,13 +159,11 @@ impl FileState {
     pub(crate) fn inherit(&mut self, stored: StoredChanges, claims: &mut BTreeMap<SegmentId, SegmentClaim>) {
         assert!(self.is_clean() && self.attr == stored.attr, "the state was just made from these attributes");
         let mut blocks = BTreeMap::new();
-        for StoredPiece { offset, length, at, sequence, location } in stored.pieces {
-            let block = blocks
-                .entry(sequence)
-                .or_insert_with(|| SealedBlock::inherited(sequence, location, claims.remove(&location.segment)));
-            self.sealed.put(BlockPiece { offset, length, block: block.clone(), at });
-            self.sequence = self.sequence.max(sequence);
+        for piece in stored.pieces {
+            self.sequence = self.sequence.max(piece.sequence);
+            self.sealed.put(piece.restore(&mut blocks, claims));
         }
+        self.end_journal();
         self.pending = stored.pending;
     }
 }

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use pando_metaclient::change_record::{ChangeCause, ChangeRecord};
 use pando_metaclient::mount_state::{MountState, StateRecord};
+use pando_metaclient::sent_commit::needs_ended_session;
 use pando_metaclient::{BootInstant, Meta, clock};
 use pando_metrics::Wait;
 use pando_types::command::{AttrChange, Create, NewNode, Rename};
@@ -476,7 +477,7 @@ impl HeldDelegation {
         let (changes, answers): (Vec<_>, Vec<_>) =
             batch.into_iter().map(|pending| (pending.delivered, pending.answer)).unzip();
         let count = changes.len();
-        let result = meta.deliver(Delivery { directory: self.root, changes, last }).await;
+        let result = self.deliver_batch(&meta, Delivery { directory: self.root, changes, last }).await;
         let mut state = self.lock();
         let first = state.answered_count + 1;
         state.answered_count += count as u64;
@@ -506,6 +507,28 @@ impl HeldDelegation {
         last
     }
 
+    /// After the end of the session only the names are delivered. The commits get EAGAIN, because
+    /// their files must store their data again.
+    async fn deliver_batch(&self, meta: &Meta, delivery: Delivery) -> Result<Vec<Reply>, FsError> {
+        let Delivery { directory, last, .. } = delivery;
+        let names = Vec::from_iter(delivery.changes.iter().map(|it| it.change.commit().is_none().then(|| it.clone())));
+        let is_live = || self.meta.session() == Some(self.session);
+        if is_live() {
+            match meta.deliver(delivery).await {
+                Err(error) if !is_live() && (error.errno == Errno::ESTALE || needs_ended_session(&error)) => {}
+                delivered => return delivered,
+            }
+        }
+        let changes = Vec::from_iter(names.iter().flatten().cloned());
+        let mut replies = Vec::new().into_iter();
+        if !changes.is_empty() {
+            let meta = meta.without_commit();
+            replies = Box::pin(meta.deliver_late(Delivery { directory, changes, last })).await?.into_iter();
+        }
+        let refusal = Some(Reply::Refused(Errno::EAGAIN));
+        Ok(names.iter().filter_map(|name| if name.is_some() { replies.next() } else { refusal.clone() }).collect())
+    }
+
     /// The handle that saves a delivery for a successor, and gives its files their receipts.
     fn handle_for(&self, batch: &mut [PendingChange], last_number: u64) -> Meta {
         let mut senders = CommitSenders::default();
@@ -526,11 +549,11 @@ impl HeldDelegation {
         state.fail_changes(rest.into_iter().map(|pending| pending.answer).collect(), error);
     }
 
-    /// Ends the delegation because its session has ended.
+    /// Ends the delegation because its session has ended, once its changes are delivered.
     pub(crate) fn expire(&self) {
         let mut state = self.lock();
         if !matches!(state.phase, Phase::Returning | Phase::Ended) {
-            self.fail_outbox(&mut state, &FsError::unavailable("the session of this client has ended"));
+            state.phase = if state.is_delivered() { Phase::Ended } else { Phase::Recalled };
         }
     }
 

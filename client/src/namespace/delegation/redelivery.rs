@@ -72,7 +72,7 @@ impl Delegations {
             let last_number = batch.last_key_value().map_or(0, |(number, _)| *number);
             let record = ChangeRecord::new(self.meta.mount_state(), ChangeCause::Delivery { directory, last_number });
             let delivery = Delivery { directory, changes: batch.values().cloned().collect(), last: false };
-            let Ok(replies) = self.meta.recording(record).deliver(delivery).await else {
+            let Ok(replies) = self.meta.recording(record).deliver_late(delivery).await else {
                 return self.record_lost(batch.values().chain(outbox.values()));
             };
             let refused = batch.values().zip(replies).filter(|(_, reply)| matches!(reply, Reply::Refused(_)));

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::TryStreamExt;
-use pando_metaclient::mount_state::MountState;
+use pando_metaclient::mount_state::{MountState, StateKind};
 use pando_segments::{Listed, SegmentError, Store, StoreConfig};
 use pando_types::limits::STAGED_PLACE_BYTES_MAX;
 use pando_types::{Format, FsError, SegmentId, SessionId};
@@ -104,6 +104,13 @@ impl StagingDisk {
             bytes_max: config.bytes_max,
             _lock: lock,
         })
+    }
+
+    /// Keeps what the mount knows of a folder that this process cannot use.
+    pub(crate) fn leave_to_successor(state: &MountState) {
+        for kind in [StateKind::StagingFolder, StateKind::StagedSegment] {
+            state.inherit_unread(kind).for_each(std::mem::forget);
+        }
     }
 
     pub(super) fn store(&self, is_staged: bool) -> &Store {

@@ -40,17 +40,30 @@ impl Calls {
         Ok(Some(commit))
     }
 
-    /// Keeps a failed commit that may have been applied. If its session has ended, the shard is
-    /// there, and is asked at once.
+    /// A client that waits through outages treats every failed change like a commit.
+    pub(super) fn keep_change(&self, id: CommitId, op: &Arc<PendingOp>) -> Option<Arc<SentCommit>> {
+        self.connection.cancels_changes().then(|| Arc::new(SentCommit::of_any_change(id, Some(op.clone()))))
+    }
+
+    /// Keeps a failed commit that may have been applied. Its shard is asked at once if the session
+    /// has ended, or if the caller still waits.
     pub(super) async fn after_failed_commit(
         &self,
         commit: &Arc<SentCommit>,
         failure: CallFailure,
+        deadline: Instant,
     ) -> Result<Response, CallFailure> {
         match failure {
             CallFailure::Error(error) if error.kind != ErrorKind::User => {
                 self.connection.unanswered.add(commit);
-                Err(CallFailure::Error(error))
+                if error.kind != ErrorKind::Unavailable || self.connection.outage_timeout().is_none() {
+                    return Err(CallFailure::Error(error));
+                }
+                match self.fate(commit, deadline).await {
+                    Ok(CommitFate::Answered(reply)) => Ok(Response::Reply(reply.clone())),
+                    Ok(CommitFate::NotApplied) => Err(CallFailure::Cancelled(error)),
+                    Ok(CommitFate::Unknown) | Err(_) => Err(CallFailure::Error(error)),
+                }
             }
             CallFailure::Stale { may_be_applied: true, error } => {
                 self.connection.unanswered.add(commit);
@@ -85,14 +98,15 @@ impl Calls {
             if let Some(fate) = commit.known_fate() {
                 return Ok(fate);
             }
-            let fate = self.cancel(commit.id, deadline).await?;
+            let fate = self.cancel(commit, deadline).await?;
             let fate = commit.fate.get_or_init(|| fate);
             self.connection.unanswered.remove(commit);
             Ok(fate)
         })
     }
 
-    async fn cancel(&self, CommitId { op, home, sent }: CommitId, deadline: Instant) -> Result<CommitFate, FsError> {
+    async fn cancel(&self, commit: &SentCommit, deadline: Instant) -> Result<CommitFate, FsError> {
+        let CommitId { op, home, sent } = commit.id;
         let connection = &self.connection;
         // This acknowledges no more than the commit did.
         let acked = op.sequence.saturating_sub(SESSION_WINDOW_OPS - 1);
@@ -107,10 +121,10 @@ impl Calls {
                 answer => break Reply::from_response(answer?)?,
             }
         };
-        Ok(match reply {
-            Reply::Refused(Errno::ECANCELED) | Reply::Done if sent.elapsed() > COMMIT_AGE_MAX => CommitFate::Unknown,
-            Reply::Refused(Errno::ECANCELED) | Reply::Done => CommitFate::NotApplied,
-            reply => CommitFate::Answered(reply),
-        })
+        let is_cancelled = reply == Reply::Refused(Errno::ECANCELED) || (reply == Reply::Done && !commit.may_be_done);
+        if !is_cancelled {
+            return Ok(CommitFate::Answered(reply));
+        }
+        Ok(if sent.elapsed() > COMMIT_AGE_MAX { CommitFate::Unknown } else { CommitFate::NotApplied })
     }
 }

@@ -11,7 +11,9 @@ impl Meta {
     #[doc(hidden)]
     pub async fn poll_cache_group(&self, poll: PollCacheGroup) -> Result<MemberChanges, FsError> {
         let connection = self.connection();
-        connection.call_patiently(ROOT_SLOT, poll, POLL_WAIT * 3 / 2, connection.deadline()).await
+        connection
+            .call_patiently(ROOT_SLOT, poll, POLL_WAIT * 3 / 2, std::time::Instant::now() + connection.policy.deadline)
+            .await
     }
 
     /// The connections, which know this client's certificates and tenant.

@@ -19,6 +19,11 @@ impl Meta {
         Meta { calls: Calls { commit_terms: Some(Arc::new(terms)), ..self.calls.clone() } }
     }
 
+    /// Undoes [`Meta::committing`].
+    pub fn without_commit(&self) -> Meta {
+        Meta { calls: Calls { commit_terms: None, ..self.calls.clone() } }
+    }
+
     /// Asks what has become of a commit of this file. After an error, ask again.
     pub async fn commit_fate<'a>(&'a self, file: InodeId, commit: &'a SentCommit) -> Result<&'a CommitFate, FsError> {
         // The commit may have been applied after its call had ended.
@@ -34,7 +39,7 @@ impl Meta {
         let Some(slot) = segments.first().map(|id| id.slot()) else { return Ok(()) };
         // The command then acknowledges all earlier commits, so the shard refuses late copies.
         let barrier = session.unacknowledged().end;
-        let deadline = self.connection().deadline();
+        let deadline = Instant::now() + self.connection().policy.deadline;
         while session.unacknowledged().start < barrier {
             if Instant::now() >= deadline {
                 return Err(FsError::unavailable("an earlier change has no answer yet"));

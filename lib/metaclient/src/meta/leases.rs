@@ -7,14 +7,19 @@ use std::sync::Arc;
 
 use pando_types::command::Create;
 use pando_types::delegation::Delivery;
-use pando_types::{Attr, Command, FeatureLevel, FileName, FsError, InodeId, Reply, ShardId, Timestamp};
+use pando_types::{Attr, Command, Errno, FeatureLevel, FileName, FsError, InodeId, Reply, ShardId, Timestamp};
 
 use super::Meta;
+use crate::calls::Calls;
 use crate::connection::ROOT_SLOT;
 use crate::leases::{HeldLeases, Moment};
 use crate::recall_handler::{RecallHandler, RecallRegistration};
 use crate::recall_loop;
 use crate::reply::CreatedDirectory;
+
+/// Together they last for many sessions, because each election starts a session's time again.
+const RESUMPTIONS_MAX: u32 = 600;
+const RESUMPTION_PAUSE: std::time::Duration = std::time::Duration::from_secs(1);
 
 impl Meta {
     /// Passes recalls to `handler` until the result is dropped. Has no effect while the connection
@@ -89,6 +94,29 @@ impl Meta {
     #[doc(hidden)]
     pub async fn reserve_inodes(&self, directory: InodeId, count: u32) -> Result<Range<u64>, FsError> {
         self.calls.change(directory.slot(), Command::ReserveInodes { directory, count }).await
+    }
+
+    /// Like [`Meta::deliver`], for changes without commits whose session may have ended.
+    #[doc(hidden)]
+    pub async fn deliver_late(&self, delivery: Delivery) -> Result<Vec<Reply>, FsError> {
+        let directory = delivery.directory;
+        // Without this handle's record, which is that of the delivery.
+        let plain = Calls::new(self.calls.connection.clone(), None);
+        let mut refusals = 0;
+        loop {
+            match self.deliver(delivery.clone()).await {
+                Err(error) if error.errno == Errno::ESTALE && self.level() >= FeatureLevel::RESUMED_DELEGATIONS => {}
+                delivered => return delivered,
+            }
+            match plain.change::<()>(directory.slot(), Command::ResumeDelegation { directory }).await {
+                // The session has ended at another shard, and is about to expire at this one.
+                Err(error) if error.errno == Errno::EBUSY && refusals < RESUMPTIONS_MAX => {
+                    refusals += 1;
+                    tokio::time::sleep(RESUMPTION_PAUSE).await;
+                }
+                resumed => resumed?,
+            }
+        }
     }
 
     /// Sends the changes made below a delegated directory. Returns one reply per change.

@@ -298,6 +298,7 @@ async fn an_outage_ends_in_eio_within_the_deadline() {
         &mut message,
         &policy,
         deadline,
+        None,
     )
     .await
     .unwrap_err()

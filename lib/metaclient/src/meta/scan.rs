@@ -165,7 +165,7 @@ impl Meta {
             {
                 let mut message = connection.message(request.clone());
                 message.cluster = connection.router.cluster();
-                let answer = connection.router.pool().call(address, &message, PAGE_TIME_MAX).await;
+                let answer = connection.router.call(address, &message, PAGE_TIME_MAX).await;
                 match answer.ok().and_then(|answer| answer.answer_to::<R>().ok()) {
                     Some(page) => return Ok(page),
                     None => scan.asks_follower = false,

@@ -3,6 +3,7 @@
 //! Invariant: no change is sent before the predecessor's unanswered op ids are in the window.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
 use pando_rpc::Pool;
@@ -16,19 +17,22 @@ use crate::connection::{ClusterConnection, ROOT_SLOT, UnfinishedChange};
 use crate::mount_state::MountState;
 use crate::recall_loop::{self, declare, keep_alive};
 use crate::retry::RetryPolicy;
+use crate::sent_commit::{CommitFate, CommitId, SentCommit};
 use crate::session::ClientSession;
 
 #[doc(hidden)]
 impl Meta {
     /// Like [`Meta::connect_by`]. Saves the session in `state`, or continues the one found there.
+    /// `outage_timeout` applies to connecting too.
     pub fn connect_with_state(
         pool: Pool,
         address: &str,
         policy: RetryPolicy,
         state: MountState,
+        outage_timeout: Option<Duration>,
     ) -> BoxFuture<'_, Result<Meta, FsError>> {
         Box::pin(async move {
-            let connection = Arc::new(ClusterConnection::open(pool, address, policy, state).await?);
+            let connection = Arc::new(ClusterConnection::open(pool, address, policy, state, outage_timeout).await?);
             crate::watchdog::start(&connection);
             let meta = Meta { calls: Calls::new(connection, None) };
             meta.inherit_session().await?;
@@ -113,11 +117,24 @@ impl Meta {
         let outcome = match (progress, &op) {
             (ChangeProgress::Ended(outcome), _) => outcome,
             (ChangeProgress::Sent(sent), Some(op)) => self.send_again(*sent, op.acked()).await,
-            (ChangeProgress::Sent(_), None) => ChangeOutcome::Unknown,
+            (ChangeProgress::Sent(sent), None) => self.outcome_in_ended_session(&sent).await,
         };
         record.end(outcome.clone());
         drop(op);
         InheritedChange { record, outcome }
+    }
+
+    async fn outcome_in_ended_session(&self, change: &SentChange) -> ChangeOutcome {
+        let connection = self.connection();
+        if !connection.cancels_changes() {
+            return ChangeOutcome::Unknown;
+        }
+        let id = CommitId { op: change.op, home: InodeId::new(change.slot, 0), sent: connection.opened };
+        match self.calls.fate(&SentCommit::of_any_change(id, None), connection.deadline()).await {
+            Ok(CommitFate::Answered(reply)) => ChangeOutcome::of_reply(reply),
+            Ok(CommitFate::NotApplied) => ChangeOutcome::NotApplied,
+            Ok(CommitFate::Unknown) | Err(_) => ChangeOutcome::Unknown,
+        }
     }
 
     async fn send_again(&self, SentChange { op, slot, user, command }: SentChange, acked: u64) -> ChangeOutcome {

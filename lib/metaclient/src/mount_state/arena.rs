@@ -9,7 +9,8 @@ use std::fs::File;
 use std::io;
 use std::sync::atomic::{Ordering, compiler_fence};
 
-use memmap2::MmapMut;
+use memmap2::{MmapMut, UncheckedAdvice};
+use nix::unistd::{SysconfVar, sysconf};
 
 // The offsets of the fields at the start of the file.
 const IS_INCOMPLETE: usize = 0;
@@ -31,6 +32,8 @@ const CONTENT: usize = 16;
 const FREE: u8 = 0;
 const SIZE_CLASS_MIN: u8 = 5;
 const SIZE_CLASSES: u8 = 32;
+/// Free cells from this size class on give their memory back. They hold handed-over buffers.
+const SIZE_CLASS_LARGE: u8 = 19;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct CellOffset(usize);
@@ -170,6 +173,18 @@ impl Arena {
     pub(super) fn free(&mut self, cell: CellOffset) {
         self.publish(cell.0 + KIND, FREE);
         self.list_as_free(cell);
+        let class = self.memory[cell.0 + SIZE_CLASS];
+        if class >= SIZE_CLASS_LARGE {
+            self.release_pages(cell.0 + CONTENT, cell.0 + (1 << class));
+        }
+    }
+
+    fn release_pages(&mut self, from: usize, to: usize) {
+        let Ok(Some(page_bytes)) = sysconf(SysconfVar::PAGE_SIZE) else { return };
+        let from = from.next_multiple_of(page_bytes as usize);
+        let to = to - to % page_bytes as usize;
+        // SAFETY: these whole pages lie in the content of a free cell, to which nothing refers.
+        unsafe { self.memory.unchecked_advise_range(UncheckedAdvice::Remove, from, to - from) }.ok();
     }
 
     fn list_as_free(&mut self, cell: CellOffset) {

@@ -90,9 +90,9 @@ async fn renew(
         }
         Err(CallFailure::Stale { .. }) if session.has_joined(shard) => super::end_session(session, shard),
         Err(CallFailure::Stale { .. }) => session.note_no_copy(shard),
-        Err(CallFailure::Error(error) | CallFailure::HeldBack { error, .. }) => {
+        Err(failure) => {
             session.ask_again(shard);
-            return Err(error);
+            return Err(failure.into());
         }
     }
     Ok(())

@@ -184,10 +184,9 @@ impl KernelRequest {
         if self.write_bypasses_pages(args) || self.fs.abandoned.blocks(RequestEffect::Change(args.inode)) {
             return None;
         }
-        self.save_append(args, None);
+        self.begin_append(args);
         let result = self.client.try_write(HandleId(args.handle), args.offset, data, self.kills_privileges(args))?;
         if let Ok(written) = result {
-            self.save_append(args, Some(written as u32));
             self.note_extended(args.inode, args.offset + written as u64);
         }
         self.note_changed([args.inode]);
@@ -230,7 +229,7 @@ impl KernelRequest {
         cancelled: impl Future<Output = ()>,
     ) -> Result<u32, FsError> {
         let handle = HandleId(args.handle);
-        if let Some(result) = self.appended_earlier(args, data.len()) {
+        if let Some(result) = self.appended_earlier(args) {
             return result;
         }
         let write = async {
@@ -239,7 +238,7 @@ impl KernelRequest {
                 self.clear_setgid_for_change(args.inode).await?;
             }
             self.drop_bypassed_pages(args, data.len()).await;
-            self.save_append(args, None);
+            self.begin_append(args);
             self.client.write_unordered(handle, args.offset, data, self.kills_privileges(args)).await
         };
         let mut cancelled = std::pin::pin!(cancelled);
@@ -248,7 +247,6 @@ impl KernelRequest {
             written = write => written?,
             () = &mut cancelled => return Err(Errno::EINTR.into()),
         };
-        self.save_append(args, Some(written as u32));
         // After EINTR the program would append these bytes again.
         tokio::select! {
             biased;

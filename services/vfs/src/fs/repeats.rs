@@ -33,26 +33,12 @@ pub(super) struct RepeatedRequests {
     /// The inherited handles. The kernel may never have received one.
     pub(super) opened: DashMap<u64, HandleId>,
     counts: DashMap<u64, (u32, StateRecord)>,
-    /// By handle. The kernel sends the appends to a file one at a time.
-    last_appends: DashMap<u64, (LastAppend, StateRecord)>,
 }
 
 struct RequestChange {
     record: Arc<ChangeRecord>,
     /// What a predecessor has achieved.
     earlier: Option<ChangeOutcome>,
-}
-
-#[derive(Clone, Copy, Default, Serialize, Deserialize)]
-struct LastAppend {
-    handle: u64,
-    request: u64,
-    /// `None` while the write runs.
-    written: Option<u32>,
-}
-
-impl Saved for LastAppend {
-    const KIND: StateKind = StateKind::Append;
 }
 
 #[derive(Serialize, Deserialize)]
@@ -72,9 +58,6 @@ impl RepeatedRequests {
                 self.changes.insert(request, RequestChange { record, earlier: Some(outcome) });
             }
         }
-        for (append, record) in state.inherit::<LastAppend>()? {
-            self.last_appends.insert(append.handle, (append, record));
-        }
         for (RepeatCount { request, count }, record) in state.inherit()? {
             self.counts.insert(request, (count, record));
         }
@@ -86,10 +69,6 @@ impl RepeatedRequests {
         self.changes.retain(|_, change| change.earlier.is_none());
         self.opened.clear();
         self.counts.clear();
-    }
-
-    pub(super) fn forget_appends(&self, handle: u64) {
-        self.last_appends.remove(&handle);
     }
 
     /// Call it after the kernel has the answer.
@@ -195,31 +174,18 @@ impl KernelRequest {
         }
     }
 
-    /// Saves the progress of an append. Another thread may commit its bytes before the reply.
-    pub(super) fn save_append(&self, args: WriteArgs, written: Option<u32>) {
-        let state = self.client.mount_state();
-        if state.is_enabled() && self.fs.appending.contains(&HandleId(args.handle)) {
-            let (append, record) = &mut *self.fs.repeats.last_appends.entry(args.handle).or_default();
-            *append = LastAppend { handle: args.handle, request: first_number(self.id), written };
-            state.save(record, || *append);
+    pub(super) fn begin_append(&self, args: WriteArgs) {
+        if self.fs.appending.contains(&HandleId(args.handle)) {
+            self.client.begin_append(HandleId(args.handle), first_number(self.id));
         }
     }
 
-    /// The result of an append that a predecessor has begun. If its bytes were not committed, the
-    /// file reports their loss.
-    pub(super) fn appended_earlier(&self, args: WriteArgs, length: usize) -> Option<Result<u32, FsError>> {
+    /// The result of an append that a predecessor has accepted.
+    pub(super) fn appended_earlier(&self, args: WriteArgs) -> Option<Result<u32, FsError>> {
         if !self.is_repeated() {
             return None;
         }
-        let append = self.fs.repeats.last_appends.get(&args.handle)?.0;
-        if append.request != first_number(self.id) {
-            return None;
-        }
-        if append.written.is_none() {
-            // The bytes may be missing. A failed write would end most programs that keep a log.
-            self.client.record_loss(args.inode, args.offset..args.offset + length as u64, None);
-        }
-        let written = append.written.unwrap_or(length as u32);
+        let written = self.client.appended_earlier(HandleId(args.handle), first_number(self.id))?;
         Some(self.client.handle_attr(HandleId(args.handle)).map(|_| written))
     }
 }

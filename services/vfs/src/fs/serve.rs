@@ -21,11 +21,10 @@ use pando_types::{Attr, Errno, FsError, InodeId};
 use super::{EntryReply, KernelRequest, KernelRequestHeader, Vfs, WriteArgs};
 use crate::calling_thread::ThreadId;
 use crate::interrupts::{InterruptListener, RequestEffect};
-use crate::limits::SIGNAL_POLL_INTERVAL;
+use crate::limits::{ABANDONED_MAX, FAILED_EXIT_GRACE, SIGNAL_POLL_INTERVAL};
 use crate::open_reply::OpenReply;
 
-/// The abandoned requests that are still running. Each ends by the client's retry deadline, unless
-/// a server holds it back.
+/// The abandoned requests that are still running.
 #[derive(Default)]
 pub(super) struct AbandonedRequests {
     effects: DashMap<u64, RequestEffect>,
@@ -123,7 +122,8 @@ impl Vfs {
             result = in_turn => return answer(result),
             () = self.wait_until_abandoned(&mut listener, header.thread, effect) => {}
         }
-        if !has_begun {
+        // Each killed program would otherwise leave a request for as long as an outage lasts.
+        if !has_begun || (effect.can_be_dropped() && self.abandoned.count.load(Ordering::Acquire) >= ABANDONED_MAX) {
             return answer(Err(Errno::EINTR.into()));
         }
         self.abandoned.effects.insert(header.id, effect);
@@ -141,7 +141,11 @@ impl Vfs {
         thread: Option<ThreadId>,
         effect: RequestEffect,
     ) {
-        listener.interrupted().await;
+        tokio::select! {
+            biased;
+            () = listener.interrupted() => {}
+            () = self.wait_for_failed_exit(thread), if matches!(effect, RequestEffect::Close(_)) => return,
+        }
         let interrupted = Instant::now();
         let (mut stored_bytes, mut progressed) = (self.client.stored_bytes(), interrupted);
         loop {
@@ -150,6 +154,17 @@ impl Vfs {
                 (stored_bytes, progressed) = (self.client.stored_bytes(), Instant::now());
             }
             if effect.should_abandon(self.threads.signal(thread), interrupted.elapsed(), progressed.elapsed()) {
+                return;
+            }
+        }
+    }
+
+    /// Returns if a process that has failed closes its files in an outage. No signal reaches it.
+    async fn wait_for_failed_exit(&self, thread: Option<ThreadId>) {
+        loop {
+            self.client.waits().next_failure().await;
+            Box::pin(tokio::time::sleep(FAILED_EXIT_GRACE)).await;
+            if self.threads.exits_with_failure(thread) {
                 return;
             }
         }

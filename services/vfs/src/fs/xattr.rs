@@ -6,7 +6,7 @@ use pando_client::permission;
 use pando_types::command::XattrMode;
 use pando_types::pando_attributes::{
     CACHE_GROUP, GroupWarmStep, OUTAGE, PandoAttribute, REMOVE_TREE, SYNCED, TIME, UPLOAD_STATE, UPLOADING,
-    VALUE_BYTES_MAX, WARM,
+    VALUE_BYTES_MAX, WAITS, WARM,
 };
 use pando_types::project::ProjectAttribute;
 use pando_types::{Errno, FsError, InodeId, XattrName};
@@ -32,6 +32,10 @@ impl KernelRequest {
     pub async fn getxattr(&self, inode: InodeId, name: &[u8], size: u32) -> Result<XattrReply, FsError> {
         if name == OUTAGE.as_bytes() {
             return reply_for_buffer(self.client.met_outage().unwrap_or_default().into_bytes(), size);
+        }
+        if name == WAITS.as_bytes() {
+            let lines = self.client.waits().outages().into_iter().map(|outage| format!("{outage}\n"));
+            return reply_for_buffer(String::from_iter(lines).into_bytes(), size);
         }
         self.require(Need::GetXattr(inode, name)).await?;
         self.getxattr_or_last(inode, name, size).await
