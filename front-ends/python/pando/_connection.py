@@ -22,6 +22,8 @@ Range = PathName | tuple[PathName, int, int | None]
 DIRECTORIES_PER_STEP = 64
 COPY_STEP_BYTES = 8 << 20
 CLONE_STEP_BYTES = 1 << 30
+# An election may take this long.
+OUTAGE_SECONDS_MIN = 5
 
 
 def connect(
@@ -31,6 +33,7 @@ def connect(
     tenant: str | None = None,
     memory_max: int | None = None,
     cache_group: str | None = None,
+    outage_timeout: float | None = None,
 ) -> "Connection":
     """Connects to Pando.
 
@@ -43,7 +46,8 @@ def connect(
 
     Only such a client takes the other arguments: the directory of its certificates (default:
     `PANDO_TLS`), its tenant, its memory for file data in bytes (default: 512 MiB), and the cache
-    group that it reads from (default: `PANDO_CACHE_GROUP`).
+    group that it reads from (default: `PANDO_CACHE_GROUP`). With `outage_timeout`, its calls wait
+    for the servers and the store for that many seconds; `math.inf` is no limit.
     """
     if target is None:
         target = os.environ.get(_mounts.TARGET_VARIABLE) or _mounts.default_mount()
@@ -53,7 +57,11 @@ def connect(
             raise ValueError("a mount has its own tls, tenant and memory_max; leave them out")
         if cache_group is not None:
             raise ValueError("a mount has its own cache group; leave cache_group out")
+        if outage_timeout is not None:
+            raise ValueError("a mount has its own --outage-timeout; leave outage_timeout out")
         return Connection(Settings(os.path.realpath(text), None, None, None))
+    if outage_timeout is not None and not outage_timeout >= OUTAGE_SECONDS_MIN:
+        raise ValueError(f"outage_timeout must be at least {OUTAGE_SECONDS_MIN} seconds")
     for address in text.partition("/")[0].strip(", ").split(","):
         if not address.strip().rpartition(":")[2].isdigit() or ":" not in address:
             raise ValueError(
@@ -64,7 +72,7 @@ def connect(
     folder = os.path.abspath(os.fsdecode(tls)) if tls else None
     limit = None if memory_max is None else checked_offset("memory_max", memory_max)
     group = os.environ.get("PANDO_CACHE_GROUP") if cache_group is None else cache_group
-    return Connection(Settings(text.strip(), folder, tenant, limit, cache_group=group))
+    return Connection(Settings(text.strip(), folder, tenant, limit, None, group, outage_timeout))
 
 
 class Connection:

@@ -28,6 +28,7 @@ class Settings(NamedTuple):
     # The mount point above the target, once a link has found it.
     point: str | None = None
     cache_group: str | None = None
+    outage_timeout: float | None = None
 
 
 def _fields(found: os.stat_result) -> tuple[int, ...]:
@@ -169,6 +170,8 @@ class ClusterLink:
         self.calls = _native.session_class()(
             address, f"/{directory}", settings.tls, settings.tenant, settings.memory_max, _umask()
         )
+        if settings.outage_timeout is not None:
+            self.calls.set_outage_timeout(settings.outage_timeout)
         if settings.cache_group:
             remote = os.environ.get("PANDO_CACHE_ALLOW_REMOTE", "").strip().lower()
             rack = os.environ.get("PANDO_RACK")

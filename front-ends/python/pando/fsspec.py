@@ -42,12 +42,18 @@ class PandoFileSystem(AbstractFileSystem):
         tenant: str | None = None,
         memory_max: int | None = None,
         cache_group: str | None = None,
+        outage_timeout: float | None = None,
         auto_mkdir: bool = True,
         **options: Any,
     ) -> None:
         super().__init__(**options)
         self.connection = connect(
-            target, tls=tls, tenant=tenant, memory_max=memory_max, cache_group=cache_group
+            target,
+            tls=tls,
+            tenant=tenant,
+            memory_max=memory_max,
+            cache_group=cache_group,
+            outage_timeout=outage_timeout,
         )
         self.auto_mkdir = auto_mkdir
 

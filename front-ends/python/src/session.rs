@@ -97,6 +97,12 @@ impl ClusterSession {
         Ok(ClusterSession { transport: Arc::new(ClusterTransport { client, paths, runtime }) })
     }
 
+    /// Infinity is no limit.
+    fn set_outage_timeout(&self, seconds: f64) {
+        let timeout = std::time::Duration::try_from_secs_f64(seconds).unwrap_or(std::time::Duration::MAX);
+        self.transport.client.set_outage_timeout(timeout);
+    }
+
     /// Only reads from the group: this process may end or fork at any moment.
     fn join_cache_group(&self, py: Python<'_>, name: &str, rack: Option<String>, allow_remote: bool) -> PyResult<()> {
         let mut config = CacheGroupConfig::new(name.parse().map_err(PyValueError::new_err)?);
