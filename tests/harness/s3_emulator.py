@@ -50,6 +50,9 @@ class Distance:
     byte_seconds: float = 1 / 70e6
     # One request in `SLOW_EVERY` takes this much longer.
     tail_seconds: float = 0.2
+    # Each GET and PUT fails, or each that is signed with this key.
+    is_down: bool = False
+    expired_key: str = ""
 
 
 FAR = Distance()
@@ -191,7 +194,22 @@ class StoreConnection(BaseHTTPRequestHandler):
         if self.command != "HEAD":
             self.wfile.write(body)
 
+    def refuse(self) -> bool:
+        """Answers with an error if the store has a fault."""
+        distance = self.server.meter.distance
+        is_expired = f"Credential={distance.expired_key}/" in self.headers.get("Authorization", "")
+        if not distance.is_down and not is_expired:
+            return False
+        self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        if is_expired:
+            self.answer(400, b"<Error><Code>ExpiredToken</Code></Error>")
+        else:
+            self.answer(500)
+        return True
+
     def do_GET(self) -> None:
+        if self.refuse():
+            return
         content = self.server.objects.get(self.key)
         if not self.key:
             query = dict(parse_qsl(urlsplit(self.path).query))
@@ -224,6 +242,8 @@ class StoreConnection(BaseHTTPRequestHandler):
                 self.wfile.write(step)
 
     def do_PUT(self) -> None:
+        if self.refuse():
+            return
         size = int(self.headers.get("Content-Length", 0))
         last_byte = time.monotonic() + size * self.server.meter.distance.byte_seconds
         with self.server.meter.request("PUT", size) as latency:

@@ -91,6 +91,7 @@ SUITES: dict[str, PythonSuite] = {
         _files("tests/integrations/container/test_*.py"), wrapper="integrations.container"
     ),
     "take-over": PythonSuite(_files("tests/e2e/take_over/test_*.py")),
+    "outages": PythonSuite(_files("tests/e2e/outages/test_*.py")),
     "workers": PythonSuite(_files("tests/e2e/workers/test_*.py"), in_memory=True),
     "shared-files": PythonSuite(_files("tests/e2e/sharing/test_*.py")),
     "costs": PythonSuite(_files("tests/e2e/costs/test_*.py"), in_memory=True),

@@ -1,0 +1,1 @@
+"""An outage pauses the programs on a mount, and never ends them."""

@@ -1,0 +1,163 @@
+"""Calls wait for the servers and the store, say so, and end for a signal or a forced unmount."""
+
+import os
+import random
+import signal
+import subprocess
+import sys
+
+import harness
+import pytest
+from harness.s3_emulator import NEAR, Distance
+
+from e2e.cache_group import rig
+
+DATA = random.Random(1).randbytes(9 << 20)
+# Without a mount's policy, a call would fail after 6 s.
+FAST = {"PANDO_TIME_SCALE": "5"}
+
+
+@pytest.fixture
+def cluster():
+    with rig.started() as started:
+        yield started
+
+
+def run(mount, code):
+    """A program with `DATA`, in the mount. It continues after each `input()` when it is resumed."""
+    prelude = f"import mmap, os, random; DATA = random.Random(1).randbytes({len(DATA)})\n"
+    command = [sys.executable, "-uc", prelude + code]
+    return subprocess.Popen(command, cwd=mount.point, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+
+
+def paused(mount, before, after):
+    program = run(mount, f"{before}; input('ready\\n'); {after}")
+    assert program.stdout.readline() == b"ready\n"
+    return program
+
+
+def resume(program):
+    program.stdin.write(b"\n")
+    program.stdin.flush()
+
+
+def end(program):
+    program.communicate(timeout=40)
+    return program.returncode
+
+
+def wait_for_outage(mount, dependency, seconds=1):
+    name = f"{dependency}_outage_seconds"
+    harness.wait_until(name, lambda: rig.metric(mount, name) >= seconds)
+
+
+def test_read_mapping_and_save_wait_for_the_store_and_other_calls_go_on(cluster):
+    mount, other = cluster.mount_service(), cluster.mount_service()
+    for name in ("read", "mapped", "model"):
+        (other.point / name).write_bytes(DATA[::-1])
+    cluster.store.reset(Distance(is_down=True))
+    programs = [
+        run(mount, "assert open('read', 'rb').read() == DATA[::-1]"),
+        run(mount, "f = open('mapped'); mmap.mmap(f.fileno(), 0, prot=mmap.PROT_READ)[-1]"),
+        run(mount, "open('model', 'wb').write(DATA)"),
+    ]
+    wait_for_outage(mount, "store", 12)
+    (mount.point / "small").write_text("through the log")
+    assert (other.point / "small").read_text() == "through the log"
+    assert "the object store, for" in harness.run("top", mount.point)
+    assert "calls have waited for the object store" in mount.output()
+    harness.wait_until("the problem", lambda: "client-waiting" in str(cluster.ask("status")))
+    cluster.store.reset(NEAR)
+    assert [end(program) for program in programs] == [0, 0, 0]
+    assert (other.point / "model").read_bytes() == DATA
+
+
+def test_calls_and_a_successor_wait_for_the_servers_but_a_command_does_not(cluster):
+    mount, crashing = cluster.mount_service(env=FAST), cluster.mount_service(env=FAST)
+    programs = [
+        paused(mount, "os.mkdir('run')", "os.mkdir('run/new'); os.rename('run', 'done')"),
+        paused(crashing, "f = open('log', 'w', 1); f.write('1\\n')", "f.write('2\\n'); f.close()"),
+    ]
+    cluster.servers[1].kill()
+    os.kill(crashing.serving_pid, signal.SIGKILL)
+    for program in programs:
+        resume(program)
+    wait_for_outage(mount, "metadata", 4)
+    command = harness.attempt("du", mount.point / "other", env=FAST)
+    assert command.returncode == 1 and "the metadata servers" in command.stderr
+    wait_for_outage(mount, "metadata", 12)
+    cluster.launch_node(1).wait_ready()
+    assert [end(program) for program in programs] == [0, 0]
+    assert (crashing.point / "done/new").is_dir()
+    assert (mount.point / "log").read_text() == "1\n2\n"
+
+
+def test_killed_and_failed_programs_end_and_their_data_is_saved_later(cluster):
+    mount = cluster.mount_service()
+    write = "f = os.open('{}', os.O_WRONLY | os.O_CREAT); os.write(f, DATA)"
+    killed = paused(mount, write.format("killed"), "os.fsync(f)")
+    failed = paused(mount, write.format("failed"), "os._exit(3)")
+    cluster.servers[1].kill()
+    resume(killed)
+    resume(failed)
+    wait_for_outage(mount, "metadata")
+    killed.kill()
+    assert [end(killed), end(failed)] == [-signal.SIGKILL, 3]
+    refused = harness.attempt("umount", mount.point)
+    assert refused.returncode == 1 and "unsaved data" in refused.stderr
+    cluster.launch_node(1).wait_ready()
+    harness.wait_until("the commits", lambda: not rig.metric(mount, "unsaved_changes"))
+    with cluster.mounted() as other:
+        assert (other / "killed").read_bytes() == (other / "failed").read_bytes() == DATA
+
+
+def test_forced_unmount_ends_the_wait_and_reports_the_loss(cluster):
+    mount = cluster.mount_service(env=FAST)
+    program = paused(mount, "f = open('f', 'wb', 0); f.write(b'x')", "os.fsync(f.fileno())")
+    cluster.servers[1].pause()
+    resume(program)
+    wait_for_outage(mount, "metadata")
+    done = harness.attempt("umount", "--force", mount.point)
+    assert done.returncode == 1 and "had unsaved data" in done.stderr
+    assert end(program) == mount.wait() == 1
+
+
+@pytest.mark.parametrize("flags", [[], ["--force"]])
+def test_unmount_notices_a_store_outage_that_has_just_begun(cluster, flags):
+    mount = cluster.mount_service()
+    program = paused(mount, "f = open('f', 'wb', 0); f.write(DATA[:2_000_000])", "f.close()")
+    cluster.store.reset(Distance(is_down=True))
+    program.kill()
+    end(program)
+    done = harness.attempt("umount", *flags, mount.point)
+    assert done.returncode == 1 and "unsaved data" in done.stderr
+    assert ("is unmounted" if flags else "stays mounted") in done.stderr
+    mount.kill()
+
+
+def test_replacement_brings_new_credentials_to_a_waiting_save(cluster):
+    mount = cluster.mount_service("--memory-max", "64M", env={"AWS_ACCESS_KEY_ID": "old"})
+    begin = "log = open('log', 'a', 1); log.write('1\\n'); f = open('model', 'wb'); f.write(DATA)"
+    program = paused(mount, begin, "f.write(DATA * 9); f.close(); log.write('2\\n'); log.close()")
+    cluster.store.reset(Distance(0, 0, 0, 0, expired_key="old"))
+    resume(program)
+    wait_for_outage(mount, "store")
+    cluster.program.run("mount", "--replace", cluster.address, mount.point)
+    assert end(program) == 0
+    with cluster.mounted() as other:
+        assert (other / "model").read_bytes() == DATA * 10
+        assert (other / "log").read_text() == "1\n2\n"
+
+
+def test_successor_serves_without_its_staging_disk_and_its_first_server():
+    with harness.cluster() as cluster:
+        cluster.wait_healthy()
+        cluster.address = cluster.addresses[1]
+        staging = cluster.folder / "staging"
+        mount = cluster.mount_service("--staging", staging)
+        staging.rename(cluster.folder / "gone")
+        staging.touch()
+        cluster.servers[1].kill()
+        mount.crash()
+        (mount.point / "f").write_bytes(DATA)
+        assert "goes on without it" in mount.output()
