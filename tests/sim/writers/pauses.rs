@@ -126,7 +126,7 @@ async fn keep_log(job: &Job, log: SimFile<'_>, appends: bool) {
         }
         Ok(())
     };
-    job.repeat(|| print()).await;
+    job.repeat(print).await;
     let inode = log.inode;
     log.close().await.expect("a crash loses no small write");
     assert!(read_file(&job.observer, inode).await.unwrap() == lines.take(), "a log differs: {inode:?}");
