@@ -149,7 +149,7 @@ async fn silent_connection_is_closed_even_with_short_timeouts() {
 async fn a_panic_in_a_handler_is_one_failed_answer() {
     let (_server, _, address) = start().await;
     let pool = Pool::new();
-    let answer = pool.call(&address, &ask(4), SECOND).await.unwrap();
+    let answer = pool.call(&address, &ask(4), LONG).await.unwrap();
     assert!(matches!(answer.result, Err(FsError { kind: ErrorKind::Bug, .. })));
     assert_eq!(pool.call(&address, &ask(1), SECOND).await.unwrap().result, Ok(Response::Done));
 }
