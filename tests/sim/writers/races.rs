@@ -38,7 +38,7 @@ pub async fn run_all(job: &Job) {
     window_passes_an_unanswered_commit(job).await;
 }
 
-/// The successor reports a loss exactly if there is one.
+/// The successor has the small writes, and saves each of them once.
 async fn crash_during_a_commit(job: &Job, link: LinkState, writes_again: bool) {
     let machine = &job.machines[0];
     let file = SimFile::open(machine, job.shared_file().await, APPEND).await.unwrap();
@@ -50,10 +50,11 @@ async fn crash_during_a_commit(job: &Job, link: LinkState, writes_again: bool) {
     }
     machine.link.set(LinkState::Up);
     machine.crash(Duration::ZERO).await;
-    let is_synced = file.sync().await.is_ok();
+    file.sync().await.unwrap();
     sleep(2 * WRITE_BACK).await;
     let content = read_file(&job.observer, file.inode).await.unwrap();
-    assert_eq!(is_synced, content == b"1" && !writes_again, "{link:?} {writes_again} {content:?}");
+    let expected = if writes_again { "12" } else { "1" };
+    assert_eq!(content, expected.as_bytes(), "{link:?}");
 }
 
 /// The file was empty before the commit, and is empty again for its program.
@@ -66,8 +67,8 @@ async fn crash_after_truncating_an_unanswered_commit(job: &Job) {
     file.truncate(0).await.unwrap();
     machine.link.set(LinkState::Up);
     machine.crash(Duration::ZERO).await;
-    assert_eq!(read_file(&job.observer, file.inode).await.unwrap(), b"gone");
-    assert!(file.sync().await.is_err(), "a truncation is lost without an error");
+    file.sync().await.unwrap();
+    assert!(read_file(&job.observer, file.inode).await.unwrap().is_empty(), "the truncation is lost");
 }
 
 /// The next holder gets the lock only together with the data.
