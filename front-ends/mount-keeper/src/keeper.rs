@@ -34,6 +34,7 @@ use self::control::{ControlSocket, KeeperSummary, ReplaceRequest};
 use self::launch::{WorkerLaunch, WorkerProcess};
 use self::replacing::Replacement;
 use crate::daemon;
+use crate::keeper_link::channel::MessageChannel;
 use crate::keeper_link::{KeeperOrder, MountDescription, WorkerReport};
 use crate::limits::{WORKER_OUTAGE_MAX, WORKER_RETRY_PAUSE, WORKER_STABLE_TIME, WORKER_STOP_TIME_MAX};
 
@@ -60,6 +61,7 @@ enum KeeperEvent {
         status: ExitStatus,
     },
     Replace(ReplaceRequest),
+    WatchEnd(MessageChannel),
 }
 
 #[derive(PartialEq, Eq)]
@@ -100,6 +102,8 @@ struct MountKeeper {
     mount: Option<KeptMount>,
     control: Option<ControlSocket>,
     replacement: Option<Replacement>,
+    /// The latest `pando umount`, which waits for the result.
+    end_watcher: Option<MessageChannel>,
     unreaped: HashMap<u32, AfterExit>,
     summary: Arc<Mutex<KeeperSummary>>,
     log: Option<PathBuf>,
@@ -173,6 +177,7 @@ impl MountKeeper {
             mount: None,
             control: None,
             replacement: None,
+            end_watcher: None,
             summary: Arc::default(),
             log: None,
             lock: None,
@@ -214,6 +219,7 @@ impl MountKeeper {
             KeeperEvent::Ended { .. } => {}
             KeeperEvent::Reaped { pid, status } => self.reaped(pid, status),
             KeeperEvent::Replace(request) => self.begin_replacement(request),
+            KeeperEvent::WatchEnd(watcher) => self.end_watcher = Some(watcher),
         }
     }
 
@@ -309,6 +315,9 @@ impl MountKeeper {
                 self.summary.lock().last_crash = Some(reason);
             }
             Some(AfterExit::EndKeeper) => {
+                if let Some(watcher) = self.end_watcher.take() {
+                    watcher.send(&status.success(), &[]).ok();
+                }
                 let code = status.code().map(|code| ExitCode::from(code as u8));
                 self.result = Some(code.ok_or_else(|| anyhow!("the mount's worker {reason}")));
             }

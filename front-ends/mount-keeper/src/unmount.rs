@@ -22,6 +22,7 @@ use pando_process::output::{self, escape};
 use pando_process::process::Process;
 
 use self::outage::{MountRoot, SaveState};
+use crate::keeper::control::KeeperConnection;
 use crate::limits::SESSION_END_TIME_MAX;
 use crate::staging::StagingState;
 use crate::{copies, keeper, processes, reservation};
@@ -62,6 +63,7 @@ pub fn unmount(mountpoint: &Path, force: bool, time_max: Duration) -> anyhow::Re
     let detach = matches!(answer, StoreOutcome::Dead);
     let users = users(&mount, server.as_ref(), force)?;
     let root = if force && server.is_some() { MountRoot::open(&point) } else { None };
+    let end = KeeperConnection::open(&mount).and_then(KeeperConnection::watch_end);
     let mut obstacle = None;
     if mount_point::unmount(&point, detach)? == Unmounted::Busy {
         bail!("{} is busy: {}", point.display(), processes::describe_users(&point));
@@ -78,7 +80,11 @@ pub fn unmount(mountpoint: &Path, force: bool, time_max: Duration) -> anyhow::Re
         if let Some(root) = root {
             obstacle = stop_if_waiting(root, server, time_max)?;
         }
-        wait_for_end(server, &mount, users, time_max)?;
+        let was_stopped = wait_for_end(server, &mount, users, time_max)?;
+        // Only a worker that is told to stop gives up waiting for an outage.
+        if was_stopped && end.and_then(|end| end.has_succeeded()) == Some(false) {
+            obstacle.get_or_insert_with(|| "could not store it".into());
+        }
     }
     if let Some(keeper) =
         keeper.filter(|keeper| server.is_some() || copies::points(&keeper.pid.to_string(), &mount).is_empty())
@@ -245,7 +251,9 @@ fn still_mounted(mount: &Mount, server: &Process) -> Option<String> {
     location.filter(|_| server.has_thread(&mount.session_thread()))
 }
 
-fn wait_for_end(server: &Process, mount: &Mount, mut users: Vec<Process>, time_max: Duration) -> anyhow::Result<()> {
+/// Returns whether the process had to be stopped.
+fn wait_for_end(server: &Process, mount: &Mount, mut users: Vec<Process>, time_max: Duration) -> anyhow::Result<bool> {
+    let mut was_stopped = false;
     let (start, mut progress, mut is_stopping) = (Instant::now(), ProgressLine::start(), false);
     while server.is_running() {
         users.retain(|user| user.is_running() && !user.is_killed());
@@ -253,6 +261,7 @@ fn wait_for_end(server: &Process, mount: &Mount, mut users: Vec<Process>, time_m
         if !is_stopping && users.is_empty() && start.elapsed() >= SESSION_END_TIME_MAX.min(time_max / 2) {
             stop_despite_copies(server, mount)?;
             is_stopping = true;
+            was_stopped = true;
         }
         let activity = match is_stopping || users.is_empty() {
             true => format!("process {} is still shutting down", server.pid),
@@ -268,7 +277,7 @@ fn wait_for_end(server: &Process, mount: &Mount, mut users: Vec<Process>, time_m
         show(&mut progress, &activity, time_max);
         sleep(POLL_INTERVAL);
     }
-    Ok(())
+    Ok(was_stopped)
 }
 
 /// Stops a serving process that only idle copies keep alive. It tries to store all data first.

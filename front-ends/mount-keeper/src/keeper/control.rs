@@ -43,6 +43,8 @@ pub struct KeeperSummary {
 enum ControlRequest {
     /// Comes with the new program. Without a command, the present one stays.
     Replace(Option<WorkerCommand>),
+    /// The answer comes when the mount has ended, and says whether its worker has succeeded.
+    WatchEnd,
 }
 
 /// The error says why the mount is not replaced.
@@ -92,7 +94,7 @@ pub(super) fn listen(
         for socket in listener.incoming() {
             let summary = summary.lock().clone();
             match socket.map(|socket| read_request(socket, &summary)) {
-                Ok(Ok(request)) => drop(events.blocking_send(KeeperEvent::Replace(request))),
+                Ok(Ok(request)) => drop(events.blocking_send(request)),
                 // Most peers only read the summary.
                 Ok(Err(_)) => {}
                 // The socket is shut down.
@@ -104,7 +106,7 @@ pub(super) fn listen(
     Ok(control)
 }
 
-fn read_request(socket: UnixStream, summary: &KeeperSummary) -> io::Result<ReplaceRequest> {
+fn read_request(socket: UnixStream, summary: &KeeperSummary) -> io::Result<KeeperEvent> {
     let may_replace = [0, nix::unistd::geteuid().as_raw()].contains(&peer_uid(&socket)?);
     socket.set_read_timeout(Some(KEEPER_ANSWER_TIME_MAX))?;
     let requester = MessageChannel::new(socket);
@@ -112,8 +114,13 @@ fn read_request(socket: UnixStream, summary: &KeeperSummary) -> io::Result<Repla
     if !may_replace {
         return Err(io::ErrorKind::PermissionDenied.into());
     }
-    let (ControlRequest::Replace(command), mut files) = requester.receive()?;
-    Ok(ReplaceRequest { requester, program: files.pop().ok_or(io::ErrorKind::InvalidInput)?, command })
+    match requester.receive()? {
+        (ControlRequest::Replace(command), mut files) => {
+            let program = files.pop().ok_or(io::ErrorKind::InvalidInput)?;
+            Ok(KeeperEvent::Replace(ReplaceRequest { requester, program, command }))
+        }
+        (ControlRequest::WatchEnd, _) => Ok(KeeperEvent::WatchEnd(requester)),
+    }
 }
 
 /// The keeper of a mount, if it is visible in this PID namespace.
@@ -165,9 +172,24 @@ impl KeeperConnection {
         Ok(KeeperConnection { channel, summary })
     }
 
+    pub fn watch_end(self) -> Option<MountEnd> {
+        self.channel.send(&ControlRequest::WatchEnd, &[]).ok()?;
+        Some(MountEnd(self.channel))
+    }
+
     /// Returns when the new worker serves, or has failed.
     pub fn replace(&self, program: &File, command: Option<WorkerCommand>) -> io::Result<ReplaceAnswer> {
         self.channel.send(&ControlRequest::Replace(command), &[program])?;
         Ok(self.channel.receive()?.0)
+    }
+}
+
+/// The coming result of a mount.
+pub struct MountEnd(MessageChannel);
+
+impl MountEnd {
+    /// Whether the worker has saved all data. A keeper of 0.3.0 does not say.
+    pub fn has_succeeded(&self) -> Option<bool> {
+        self.0.receive().ok().map(|(has_succeeded, _)| has_succeeded)
     }
 }
