@@ -87,6 +87,10 @@ pub(crate) struct KernelOffer {
 }
 
 impl KernelOffer {
+    pub(crate) fn has_resend(self) -> bool {
+        self.flags & InitFlags::FUSE_HAS_RESEND.bits() != 0
+    }
+
     pub(crate) fn of(config: &KernelConfig) -> KernelOffer {
         let Version(major, minor) = config.kernel_abi();
         KernelOffer { major, minor, flags: config.capabilities().bits() }

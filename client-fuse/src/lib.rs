@@ -12,6 +12,7 @@ mod features;
 mod fusermount;
 mod gate;
 mod guest;
+mod held_requests;
 mod host_memory;
 mod limits;
 mod mount;

@@ -28,6 +28,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use crate::adapter::Adapter;
 use crate::features::{KernelOffer, Negotiation};
 use crate::gate::ClosedGate;
+use crate::held_requests::RequestHolder;
 use crate::mount_options::LOOP_THREADS;
 use crate::{notifier, unanswered};
 
@@ -59,6 +60,7 @@ pub struct InheritedMount {
     pub(crate) restarts: MountRestarts,
     inodes: InheritedInodes,
     dropping: Vec<JoinHandle<()>>,
+    holder: Option<RequestHolder>,
     /// The client must connect with this.
     pub state: MountState,
 }
@@ -78,7 +80,9 @@ impl InheritedMount {
         let mut dropping = Vec::new();
         let inodes = InheritedInodes::take(&state, |cached| dropping = start_dropping(&shared_device, &cached));
         let inodes = inodes.map_err(io::Error::other)?;
-        Ok(InheritedMount { connection, device, restarts, inodes, dropping, state })
+        let kernel_resends = connection.negotiation.wanted.resend && connection.offer.has_resend();
+        let holder = kernel_resends.then(|| RequestHolder::start(shared_device));
+        Ok(InheritedMount { connection, device, restarts, inodes, dropping, holder, state })
     }
 
     /// fuser starts a session only with a `FUSE_INIT`, which the kernel sends once. So it gets one
@@ -101,6 +105,9 @@ impl InheritedMount {
         adapter.fs.take_over(self.restarts).await.map_err(io::Error::other)?;
         if let Some(local_copies) = adapter.fs.local_copies() {
             adapter.backings.inherit(local_copies).map_err(io::Error::other)?;
+        }
+        if let Some(holder) = self.holder.take() {
+            holder.finish(&adapter.fs).await?;
         }
         if adapter.gate.kernel_resends() {
             unanswered::resend(&self.device)?;

@@ -19,7 +19,7 @@ const RESEND: i32 = 7;
 /// A request that was read but not saved yet has a number this near to the latest one.
 const NUMBER_DISTANCE_MAX: u64 = 1 << 15;
 /// The kernel wants room for the largest write and its headers.
-const REQUEST_BYTES_MAX: usize = 2 << 20;
+pub(crate) const REQUEST_BYTES_MAX: usize = 2 << 20;
 /// The requests that one call refuses, because programs may keep sending more.
 const REFUSALS_MAX: usize = 1 << 16;
 

@@ -96,7 +96,7 @@ pub const LAYERS: &[Layer] = &[
             "mount",
             "take_over",
             "adapter mount_point",
-            "features gate host_memory mount_table passthrough reply warnings",
+            "features gate held_requests host_memory mount_table passthrough reply warnings",
             "unanswered",
             "calling_process convert error fusermount limits mount_options notifier",
             "waiting_threads",

@@ -63,14 +63,14 @@ pub struct MountSource {
 /// How a worker comes by its mount.
 pub enum MountOrigin {
     New(FixedSettings),
-    Inherited(Inheritance),
+    Inherited(Box<Inheritance>),
 }
 
 impl MountOrigin {
     /// A successor waits here until its predecessor has ended.
     pub fn of(succession: Option<Succession>, settings: FixedSettings) -> anyhow::Result<MountOrigin> {
         match succession {
-            Some(succession) => succession.inherit().map(MountOrigin::Inherited),
+            Some(succession) => succession.inherit().map(Box::new).map(MountOrigin::Inherited),
             None => Ok(MountOrigin::New(settings)),
         }
     }
@@ -121,7 +121,7 @@ impl MountRun<'_> {
             MountOrigin::New(settings) => self.serve_new(settings, stop, on_mounted).await?,
             MountOrigin::Inherited(inheritance) => {
                 let (client, mounted) =
-                    self.take_over(inheritance).await.unwrap_or_else(|error| worker::abandon(&error));
+                    self.take_over(*inheritance).await.unwrap_or_else(|error| worker::abandon(&error));
                 let announce = async {
                     worker::report_took_over();
                     Ok(())

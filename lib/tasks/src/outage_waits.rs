@@ -133,6 +133,14 @@ impl OutageWaits {
         self.0.failures.load(Ordering::Relaxed)
     }
 
+    /// Returns when any call waits.
+    pub async fn until_outage(&self) {
+        let failure = self.0.has_failed.notified();
+        if self.0.outages.lock().is_empty() {
+            failure.await;
+        }
+    }
+
     /// Returns when [`OutageWaits::failures`] rises.
     pub async fn next_failure(&self) {
         self.0.has_failed.notified().await;
@@ -184,7 +192,8 @@ impl Drop for OutageWait<'_> {
         let calls = outages.get_mut(&self.dependency).expect("this call is counted");
         calls.count -= 1;
         if calls.count == 0 {
-            tracing::warn!("calls no longer wait for {}, after {} s", self.dependency, calls.since.elapsed().as_secs());
+            let end = if self.waits.allows(self.begun.elapsed()) { "no longer wait" } else { "give up waiting" };
+            tracing::warn!("calls {end} for {}, after {} s", self.dependency, calls.since.elapsed().as_secs());
             outages.remove(&self.dependency);
         }
     }

@@ -161,3 +161,34 @@ def test_successor_serves_without_its_staging_disk_and_its_first_server():
         mount.crash()
         (mount.point / "f").write_bytes(DATA)
         assert "goes on without it" in mount.output()
+
+
+def test_program_can_be_killed_while_a_successor_waits_and_leaves_no_lock(cluster):
+    mount = cluster.mount_service()
+    lock = "import fcntl; f = open('log', 'a', 1); fcntl.lockf(f, fcntl.LOCK_EX); f.write('1\\n')"
+    killed = paused(mount, lock, "os.mkdir('killed')")
+    survivor = paused(mount, "f = open('f', 'w', 1); f.write('kept')", "f.close()")
+    cluster.servers[1].kill()
+    resume(killed)
+    resume(survivor)
+    wait_for_outage(mount, "metadata")
+    os.kill(mount.serving_pid, signal.SIGKILL)
+    killed.kill()
+    assert end(killed) == -signal.SIGKILL
+    cluster.launch_node(1).wait_ready()
+    assert end(survivor) == end(run(mount, lock)) == 0
+    assert (mount.point / "log").read_text() == "1\n1\n"
+    assert (mount.point / "f").read_text() == "kept"
+
+
+def test_ctrl_c_ends_a_read_of_python_that_waits_for_pages(cluster):
+    mount, other = cluster.mount_service(), cluster.mount_service()
+    (other.point / "f").write_bytes(DATA)
+    cluster.store.reset(Distance(is_down=True))
+    handle = "import signal; signal.signal(signal.SIGINT, signal.default_int_handler)"
+    program = run(mount, f"{handle}; open('f', 'rb').read()")
+    wait_for_outage(mount, "store")
+    program.send_signal(signal.SIGINT)
+    assert end(program) == -signal.SIGINT
+    cluster.store.reset(NEAR)
+    assert (mount.point / "f").read_bytes() == DATA

@@ -161,14 +161,19 @@ impl KernelRequest {
         // Nobody publishes the file of a failed process, and no signal reaches one that exits.
         let is_given_up = || self.is_abandoned() || self.fs.threads.exits_with_failure(self.thread);
         let flushed = self.client.flush_until_reported(inode, HandleId(handle), is_given_up).await;
-        if self.fs.ledger.has_account(inode, owner) {
-            self.fs.release_locks(inode, owner, None).await;
-        }
+        self.fs.release_process_locks(inode, owner).await;
         flushed
     }
 }
 
 impl Vfs {
+    /// Releases the locks of a process that has closed a descriptor of the file.
+    pub async fn release_process_locks(&self, inode: InodeId, owner: u64) {
+        if self.ledger.has_account(inode, owner) {
+            self.release_locks(inode, owner, None).await;
+        }
+    }
+
     /// Releases the locks that were taken through a closed handle.
     pub(super) async fn release_handle_locks(&self, inode: InodeId, handle: u64) {
         for owner in self.ledger.close(inode, handle) {

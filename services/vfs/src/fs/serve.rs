@@ -19,9 +19,9 @@ use pando_types::file_lock::Lock;
 use pando_types::{Attr, Errno, FsError, InodeId};
 
 use super::{EntryReply, KernelRequest, KernelRequestHeader, Vfs, WriteArgs};
-use crate::calling_thread::ThreadId;
+use crate::calling_thread::{PendingSignal, ThreadId};
 use crate::interrupts::{InterruptListener, RequestEffect};
-use crate::limits::{ABANDONED_MAX, FAILED_EXIT_GRACE, SIGNAL_POLL_INTERVAL};
+use crate::limits::{ABANDONED_MAX, FAILED_EXIT_GRACE, HANDLED_SIGNAL_GRACE, SIGNAL_POLL_INTERVAL};
 use crate::open_reply::OpenReply;
 
 /// The abandoned requests that are still running.
@@ -121,6 +121,7 @@ impl Vfs {
             biased;
             result = in_turn => return answer(result),
             () = self.wait_until_abandoned(&mut listener, header.thread, effect) => {}
+            () = self.wait_for_stopped_read(header.thread), if matches!(effect, RequestEffect::PageRead) => {}
         }
         // Each killed program would otherwise leave a request for as long as an outage lasts.
         if !has_begun || (effect.can_be_dropped() && self.abandoned.count.load(Ordering::Acquire) >= ABANDONED_MAX) {
@@ -165,6 +166,20 @@ impl Vfs {
             self.client.waits().next_failure().await;
             Box::pin(tokio::time::sleep(FAILED_EXIT_GRACE)).await;
             if self.threads.exits_with_failure(thread) {
+                return;
+            }
+        }
+    }
+
+    /// Returns if a `read` waits for pages in an outage, and its program handles a pending Ctrl-C.
+    /// The kernel reports no such signal for readahead. A page fault must go on waiting.
+    async fn wait_for_stopped_read(&self, thread: Option<ThreadId>) {
+        loop {
+            self.client.waits().until_outage().await;
+            Box::pin(tokio::time::sleep(HANDLED_SIGNAL_GRACE)).await;
+            if self.threads.signal(thread) == PendingSignal::HandledStop
+                && thread.is_some_and(|thread| self.threads.is_in_read(thread))
+            {
                 return;
             }
         }
