@@ -12,6 +12,7 @@
 //! that client sees them. If the lock is lost first, they are never committed (`file/fencing.rs`).
 
 mod delayed;
+mod reclaim;
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -101,6 +102,8 @@ struct LockedFile {
     state: Mutex<FileLockState>,
     /// Held while a request about the file's locks is in progress.
     requesting: tokio::sync::Mutex<()>,
+    /// Held while the shard is asked for the locks of an ended session.
+    reclaiming: tokio::sync::Mutex<()>,
     /// Notified when a lock is released, downgraded or handed back.
     changed: Notify,
 }
@@ -113,6 +116,8 @@ struct FileLockState {
     lost: LockTable,
     /// The session that holds the locks.
     session: Option<SessionId>,
+    /// That session's locks cannot be reclaimed.
+    is_lost: bool,
     /// Whether this client is the file's home and grants its locks locally.
     home: bool,
     /// As a home it grants only shared locks of this flavour, under a blanket lock.
@@ -151,6 +156,7 @@ impl FileLockState {
         if self.session.replace(session).is_some_and(|old| old != session) {
             self.lose();
         }
+        self.is_lost = false;
     }
 
     /// Makes this client the file's home. `locks` are the existing locks, if the shard had them.
@@ -172,6 +178,7 @@ impl FileLockState {
 
     fn lose(&mut self) {
         self.home = false;
+        self.is_lost = true;
         let table = std::mem::take(&mut self.table);
         for lock in table.locks() {
             self.lost.take(*lock);
@@ -257,7 +264,7 @@ impl Locks {
         let (files, shards, waits) = (DashMap::new(), Mutex::default(), Mutex::default());
         let remote_waits = Semaphore::new(REMOTE_WAITS_MAX);
         let workers = meta.supervisor().group();
-        Arc::new_cyclic(|this| Locks {
+        let locks = Arc::new_cyclic(|this| Locks {
             this: this.clone(),
             workers,
             meta,
@@ -268,7 +275,15 @@ impl Locks {
             waits,
             remote_waits,
             written: Recent::new(FILES_MAX),
-        })
+        });
+        let this = locks.this.clone();
+        locks.open_files.set_lock_reclaim(Box::new(move |inode| {
+            let locks = this.upgrade();
+            Box::pin(
+                async move { locks.ok_or_else(|| FsError::unavailable("this client is closed"))?.reclaim(inode).await },
+            )
+        }));
+        locks
     }
 
     /// Takes the locks of a predecessor, unless its session has ended. Returns all that it had.
@@ -381,6 +396,7 @@ impl Locks {
         hints: ChangeHints,
     ) -> Result<Locking, FsError> {
         let _requesting = file.requesting.lock().await;
+        self.reclaim_file(file).await?;
         self.send_delayed(file).await?;
         let mut anew = false;
         loop {
@@ -388,7 +404,7 @@ impl Locks {
                 return result;
             }
             if file.with(|state| state.grants(&wanted)) {
-                self.confirm(inode, file).await?;
+                self.confirm(file).await?;
                 continue;
             }
             if file.with(|state| state.home) {
@@ -498,6 +514,8 @@ impl Locks {
     pub async fn release(&self, inode: InodeId, range: Lock) -> Result<(), FsError> {
         check_no_panic(self.meta.supervisor())?;
         let Some(file) = self.files.get(&inode).map(|file| file.clone()) else { return Ok(()) };
+        // An unlock must not fail. Without an answer, the changes under the lock are dropped.
+        self.reclaim_file(&file).await.ok();
         if !file.release_locally(&range) {
             let _requesting = file.requesting.lock().await;
             if !file.release_locally(&range) {
@@ -533,7 +551,7 @@ impl Locks {
                 Some(blocker) if self.is_confirmed(inode) => break blocker,
                 Some(_) => {
                     let _requesting = file.requesting.lock().await;
-                    self.confirm(inode, &file).await?;
+                    self.confirm(&file).await?;
                 }
                 None => {
                     self.namespace.sync(inode).await?;
@@ -583,6 +601,7 @@ impl Locks {
                 is_recalled: AtomicBool::new(false),
                 state: Mutex::default(),
                 requesting: tokio::sync::Mutex::default(),
+                reclaiming: tokio::sync::Mutex::default(),
                 changed: Notify::new(),
             })
         });
@@ -643,20 +662,6 @@ impl Locks {
         }
     }
 
-    /// After a shard's long silence, checks that this client is still the file's home.
-    async fn confirm(self: &Arc<Self>, inode: InodeId, file: &LockedFile) -> Result<(), FsError> {
-        let sent = BootInstant::now();
-        let known = self.meta.renew_session(inode).await;
-        match known {
-            Ok(()) if file.with(|state| state.session == self.meta.session()) => {
-                self.watch_shard(self.meta.shard(inode), Some(sent));
-            }
-            Err(error) if error.kind != ErrorKind::Stale => return Err(error),
-            _ => file.with(FileLockState::lose),
-        }
-        Ok(())
-    }
-
     /// Hands a file's locks back to its shard.
     async fn hand_back(self: &Arc<Self>, inode: InodeId) {
         let file = self.file(inode);
@@ -686,26 +691,27 @@ impl Locks {
             self.watch_shard(self.meta.shard(inode), None);
             return Err(error);
         }
+        let session = file.with(|state| state.session);
         let locks = file.with(|state| state.table.locks().to_vec());
         let returned = self.meta.change_lock(inode, LockChange::HandBack(locks)).await;
         let is_lost = was_home && returned.as_ref().is_err_and(|error| error.errno == Errno::ESTALE);
-        if is_lost {
-            file.with(FileLockState::lose);
-        }
+        file.with(|state| {
+            // A commit may have reclaimed the locks meanwhile.
+            if is_lost && state.session == session {
+                state.lose();
+            }
+        });
         file.changed.notify_waiters();
         if is_lost { Ok(()) } else { returned }
     }
 
     /// Hands back a shard's idle files. Returns whether any of its files remain.
     async fn sweep(self: &Arc<Self>, shard: ShardId) -> bool {
-        let session = self.meta.session();
-        for (_, (_, file)) in self.home_files() {
-            file.with(|state| {
-                if state.session != session {
-                    state.lose()
-                }
-            });
-        }
+        let mut locked = Vec::from_iter(self.home_files().filter(|(of, _)| *of == shard).map(|(_, (_, file))| file));
+        locked.retain(|file| !file.state.lock().table.is_empty());
+        // After a failure, the next sweep tries again.
+        let reclaim = |file: Arc<LockedFile>| async move { self.reclaim_file(&file).await.unwrap_or_default() };
+        stream::iter(locked).for_each_concurrent(HAND_BACK_MAX, reclaim).await;
         let idle_time = if self.files.len() > FILES_MAX { Duration::ZERO } else { IDLE_TIME_MAX };
         let is_idle =
             |state: &FileLockState| state.table.is_empty() && state.used.is_none_or(|at| at.elapsed() >= idle_time);

@@ -44,6 +44,8 @@ mod read;
 mod recall_queue;
 mod recalls;
 pub(crate) mod sessions;
+mod silence;
+mod silent_clients;
 mod snapshot_reads;
 pub(crate) mod stalled;
 pub(crate) mod sweep;
@@ -70,6 +72,8 @@ pub(crate) struct Leader {
     pub backup: parking_lot::Mutex<Option<ShardUpload>>,
     pub unconfirmed: copies::UnconfirmedReads,
     leases: Leases,
+    last_polls: silent_clients::LastPolls,
+    silence_notes: silence::SilenceNotes,
     delegation_waits: DelegationWaits,
     lock_waits: LockWaits,
     writers: writers::Writers,
@@ -92,6 +96,8 @@ impl Leader {
             backup: parking_lot::Mutex::default(),
             unconfirmed: copies::UnconfirmedReads::default(),
             leases: Leases::default(),
+            last_polls: silent_clients::LastPolls::default(),
+            silence_notes: silence::SilenceNotes::default(),
             delegation_waits: DelegationWaits::default(),
             lock_waits: LockWaits::default(),
             writers: writers::Writers::default(),

@@ -6,6 +6,7 @@
 pub(crate) mod advice;
 pub(crate) mod coordinator;
 mod cut;
+pub(crate) mod fitness;
 #[cfg(test)]
 mod fixture_test;
 pub(crate) mod healing;

@@ -34,6 +34,7 @@ mod last_change;
 mod machine;
 pub(crate) mod propose;
 mod read;
+mod silence;
 
 /// How long a start waits for a leader. A single replica leads at once; several need an election.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -70,6 +71,7 @@ pub(crate) struct Replica {
     pub clock: Clock,
     pub digests: Arc<DigestSlot>,
     pub comparing: ComparisonLock,
+    pub silence: Arc<silence::LoggedSilence>,
     summary: watch::Receiver<Arc<ShardSummary>>,
     /// Counts the attempts at cross-shard changes that this replica has coordinated.
     attempts: AtomicU64,
@@ -111,8 +113,10 @@ impl Replica {
             time,
             scheduler,
             last_change: Arc::default(),
+            silence: Arc::default(),
             precomputed: None,
         };
+        let silence = machine.silence.clone();
         let last_change = machine.last_change.clone();
         machine.note_change();
         let (digests, time, scheduler) = (machine.digests.clone(), machine.time.clone(), machine.scheduler.clone());
@@ -133,6 +137,7 @@ impl Replica {
             clock,
             digests,
             comparing,
+            silence,
             summary,
             attempts,
             log,

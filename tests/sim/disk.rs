@@ -42,6 +42,8 @@ struct DiskState {
     waiting: Vec<Synced>,
     syncing: bool,
     health: Health,
+    /// Each sync takes at least this long.
+    delay: Duration,
     /// The node has crashed: writes of its remaining tasks fail, and their syncs never complete.
     has_crashed: bool,
 }
@@ -59,6 +61,7 @@ impl SimDisk {
             waiting: Vec::new(),
             syncing: false,
             health: Health::Healthy,
+            delay: Duration::ZERO,
             has_crashed: false,
         };
         Arc::new_cyclic(|me| SimDisk { me: me.clone(), random, state: Mutex::new(state) })
@@ -80,6 +83,11 @@ impl SimDisk {
 
     pub fn set(&self, health: Health) {
         self.lock().health = health;
+    }
+
+    /// Also applies to the running sync.
+    pub fn set_delay(&self, delay: Duration) {
+        self.lock().delay = delay;
     }
 
     /// Whether a group's log has been purged. The log format fixes the kind byte of that record.
@@ -107,6 +115,10 @@ impl SimDisk {
             }
             let slow = if self.random.one_in(40) { 40_000 } else { 3_000 };
             tokio::time::sleep(Duration::from_micros(self.random.between(50, slow))).await;
+            let begun = tokio::time::Instant::now();
+            while begun.elapsed() < self.lock().delay {
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
             let result = {
                 let state = &mut *self.lock();
                 match state.health {

@@ -9,6 +9,7 @@ mod garbage;
 mod healing;
 mod interim;
 mod mount;
+mod outages;
 mod overdue;
 mod scale;
 mod tree;
@@ -53,9 +54,16 @@ pub async fn run_scenario(scenario: &str, world: Arc<World>, store_faults: &Stor
         "sleep" => healing::sleep_and_failover(world).await,
         "elastic-12" => elasticity::run(world, &[3, 6, 12]).await,
         "elastic-100" => elasticity::run(world, &[3, 6, 12, 25, 50, 100]).await,
-        size => {
-            scale::run(world, scale::Size::parse(size).expect("at least 10 mounts and 3 nodes, and 1 to 340 shards"))
-                .await
+        "dead_session" => outages::dead_session(world).await,
+        "lost_store" => outages::lost_store(world).await,
+        sized => {
+            let size = scale::Size::parse(sized.trim_start_matches("recovery-"));
+            let size = size.expect("at least 10 mounts and 3 nodes, and 1 to 340 shards");
+            if sized.starts_with("recovery-") {
+                outages::recovery(world, size).await;
+            } else {
+                scale::run(world, size).await;
+            }
         }
     }
 }
@@ -209,4 +217,19 @@ fn costs_of_a_mount_do_not_grow_with_mounts_and_shards() {
         // Races for leases move a cost by up to a half. One that grows would be four times as high.
         assert!(large <= 2.0 * small, "{what}: {small}, and {large} with four times the mounts");
     }
+}
+
+#[test]
+fn dead_session_ends_although_the_leader_keeps_changing() {
+    run_seeds("mounts/dead_session", 4);
+}
+
+#[test]
+fn node_that_alone_has_lost_the_store_leads_no_shard() {
+    run_seeds("mounts/lost_store", 2);
+}
+
+#[test]
+fn all_mounts_work_within_a_minute_after_an_outage() {
+    run_seeds("mounts/recovery-200-3-4", 1);
 }

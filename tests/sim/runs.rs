@@ -124,7 +124,7 @@ fn simulate(seed: u64, scenario: &str) -> Digest {
         let world = World::new(seed, dir.path(), Store::in_memory("sim"));
         let faults = StoreFaults::new();
         let world = match scenario {
-            "backups" | "mounts/leaks" => world.with_backups(faults.clone()),
+            "backups" | "mounts/leaks" | "mounts/lost_store" => world.with_backups(faults.clone()),
             "mounts/refused_deletions" => world.with_backups(faults.clone()).with_backups_off(),
             _ if with_writers.is_some() => world.with_backups(faults.clone()).with_backups_off().for_mounts(),
             _ => world,

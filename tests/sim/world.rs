@@ -48,6 +48,8 @@ pub struct World {
     backup_change: BackupChange,
     pub dir: PathBuf,
     pub store: Store,
+    /// The nodes whose way to the store can fail alone, from their next start on.
+    pub node_stores: Mutex<BTreeMap<NodeId, Store>>,
     began: Instant,
     /// The highest feature level of the program that new nodes run.
     pub program: Mutex<FeatureLevel>,
@@ -124,6 +126,7 @@ impl World {
             backup_change: BackupChange::default(),
             dir: dir.to_owned(),
             store,
+            node_stores: Mutex::default(),
             began: Instant::now(),
             program: Mutex::new(FeatureLevel::NEWEST),
             machines: Mutex::default(),
@@ -297,13 +300,14 @@ impl World {
         assert!(*machine.level.lock().unwrap() <= machine.program, "the program refuses the data directory");
         self.net.set_program(&address(node), machine.program);
         let info = MountInfo { object_store: "file:///nowhere".into(), cluster: "sim".into(), ..MountInfo::default() };
+        let store = self.node_stores.lock().unwrap().get(&node).unwrap_or(&self.store).clone();
         NodeParts {
             node,
             level: machine.node_level().into(),
             token: token(),
             kv: machine.kv.clone(),
             host: Host::open_on(machine.disk.clone(), &images, self.options.clone()).unwrap(),
-            store: NodeStore::new(info, Ok(self.store.clone())).into(),
+            store: NodeStore::new(info, Ok(store)).into(),
             transport: Arc::new(self.net.transport(&address(node), is_alive)),
             clock: Clock::new(move || Timestamp(1_800_000_000_000_000_000 + skew + began.elapsed().as_nanos() as i64)),
             session_ttl: self.session_ttl,

@@ -3,6 +3,7 @@
 //! Each kind of program has its own file here, with its oracle. Not here: FUSE.
 
 mod checkpoints;
+mod cut_off;
 mod faults;
 mod file;
 mod job;
@@ -54,6 +55,8 @@ fn scenario(name: &str) -> Scenario {
         "broken_links" => {
             Scenario { faults: vec![Fault::BrokenLink], rounds: 3, needs_three_nodes: true, ..scenario("pauses") }
         }
+        "slow_disks" => Scenario { faults: vec![Fault::SlowDisk], rounds: 2, ..scenario("broken_links") },
+        "cut_off_files" => scenario("pauses"),
         "crashed_logs" => {
             let crashes = [Fault::Crash, Fault::Crash, Fault::Crash, Fault::LateSuccessor, Fault::ReplacementInMemory];
             Scenario { faults: [&crashes, &crashes, Fault::OUTAGES].concat(), rounds: 12, ..scenario("pauses") }
@@ -85,8 +88,11 @@ pub async fn run_scenario(name: &str, world: Arc<World>) {
         None => Job::start(world, scenario(name)).await,
     };
     match name {
-        "pauses" | "day" | "broken_links" => return run_under_faults(&job, pauses::Ranks::default().train(&job)).await,
+        "pauses" | "day" | "broken_links" | "slow_disks" => {
+            return run_under_faults(&job, pauses::Ranks::default().train(&job)).await;
+        }
         "crashed_logs" => return run_under_faults(&job, pauses::keep_logs(&job, pauses::open_logs(&job).await)).await,
+        "cut_off_files" => return cut_off::keep_files(&job).await,
         "ordered" => return ordered_calls::run_without_faults(&job).await,
         "ordered_with_faults" => {
             run_under_faults(&job, job.repeat(|| ordered_calls::write_in_turns(&job))).await;
@@ -327,4 +333,14 @@ fn logs_lose_no_line_in_crashes_of_their_mounts() {
 #[test]
 fn acknowledged_data_appears_once_on_mounts_that_wait() {
     run_seeds("writers/waiting_all", 4);
+}
+
+#[test]
+fn calls_go_on_while_the_disk_of_a_leader_hangs() {
+    run_seeds("writers/slow_disks", 3);
+}
+
+#[test]
+fn mount_that_was_cut_off_keeps_its_uploads_and_its_unlinked_files() {
+    run_seeds("writers/cut_off_files", 3);
 }

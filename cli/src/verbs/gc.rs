@@ -24,6 +24,10 @@ pub struct GcArgs {
     /// only there become unreadable
     #[arg(long, value_name = "HOST:FOLDER", env = "PANDO_GC_GIVE_UP")]
     give_up: Option<String>,
+    /// Also delete the unsaved data and unlinked files of mounts whose sessions have expired; a
+    /// mount that is only cut off loses them
+    #[arg(long)]
+    include_silent_mounts: bool,
 }
 
 pub async fn run(args: &GcArgs, as_json: bool) -> anyhow::Result<ExitCode> {
@@ -35,8 +39,14 @@ pub async fn run(args: &GcArgs, as_json: bool) -> anyhow::Result<ExitCode> {
             return Err(error);
         }
     }
+    let collect = async {
+        if args.include_silent_mounts {
+            connection.meta.forget_silent_clients().await?;
+        }
+        connection.meta.collect(args.timeout).await
+    };
     let before = backup_figures(&connection).await;
-    let collected = connection.watch(connection.meta.collect(args.timeout)).await;
+    let collected = connection.watch(collect).await;
     let after = backup_figures(&connection).await;
     connection.close().await?;
     let collected = collected?;

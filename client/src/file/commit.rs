@@ -294,6 +294,7 @@ impl Files {
         while attempt < ATTEMPTS_MAX {
             let inline_max = self.inline_mover.inline_max(file.inode);
             self.settle_commit(file).await?;
+            self.reclaim_fence(file).await.inspect_err(|error| self.server_failed(file, error))?;
             self.check_fence(file)?;
             self.report_loss(file.inode).await.inspect_err(|error| self.server_failed(file, error))?;
             if attempt > 0 || file.query(|state| state.inline_lacks_base(inline_max)) {

@@ -8,6 +8,7 @@ use pando_types::{FsError, InodeId, SessionId};
 
 use crate::file::Files;
 use crate::file::open_file::OpenFile;
+use crate::file::open_files::LockReclaim;
 use crate::file::state::phase::LockFence;
 
 impl Files {
@@ -15,6 +16,24 @@ impl Files {
     pub(crate) fn fence(&self, inode: InodeId, session: SessionId, is_held: bool) {
         let fence = LockFence { session, is_held };
         self.table.with(inode, |file| file.with(|state| state.set_fence(fence)));
+    }
+
+    pub(crate) fn set_lock_reclaim(&self, reclaim: LockReclaim) {
+        assert!(self.reclaim_locks.set(reclaim).is_ok(), "a client has one table of locks");
+    }
+
+    /// Records that a later session has reclaimed the file's locks.
+    pub(crate) fn move_fence(&self, inode: InodeId, from: SessionId, to: SessionId) {
+        self.table.with(inode, |file| file.with(|state| state.move_fence(from, to)));
+    }
+
+    /// Asks for the lock of an ended session, which [`Files::check_fence`] would take as lost.
+    pub(super) async fn reclaim_fence(&self, file: &OpenFile) -> Result<(), FsError> {
+        let has_ended = file.query(|state| state.fence()).is_some_and(|fence| Some(fence) != self.metadata.session());
+        match self.reclaim_locks.get() {
+            Some(reclaim) if has_ended => reclaim(file.inode).await,
+            _ => Ok(()),
+        }
     }
 
     /// Records that a file has no exclusive lock any more, though a program may not know that.
@@ -42,6 +61,7 @@ impl Files {
         {
             let _commit_lock = file.committing.lock().await;
             self.settle_commit(&file).await?;
+            self.reclaim_fence(&file).await?;
             self.check_fence(&file).ok();
         }
         self.refresh(inode).await

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use ahash::RandomState;
 use dashmap::{DashMap, DashSet};
+use futures::future::BoxFuture;
 use pando_metaclient::clock::now;
 use pando_metaclient::mount_state::{MountState, StateRecord};
 use pando_tasks::WorkerGroup;
@@ -63,6 +64,9 @@ pub struct Usage {
     pub open_files: usize,
 }
 
+/// Calls [`crate::file_locks::Locks::reclaim`], which lies above this module.
+pub(crate) type LockReclaim = Box<dyn Fn(InodeId) -> BoxFuture<'static, Result<(), FsError>> + Send + Sync>;
+
 /// All open files of a client.
 pub(crate) struct Files {
     pub(super) metadata: Arc<dyn Metadata>,
@@ -96,6 +100,7 @@ pub(crate) struct Files {
     /// The version of each file's pages that the kernel may still have.
     pub(super) kernel_versions: Recent<InodeId, u64>,
     pub(super) orphans: ClosedOrphans,
+    pub(super) reclaim_locks: std::sync::OnceLock<LockReclaim>,
     pub(super) projects: ProjectAccounts,
     pub(super) uncommitted: Arc<AtomicUsize>,
     /// When reads stopped waiting for the staged segments of each session.
@@ -170,6 +175,7 @@ impl Files {
             let _commit_lock = file.committing.lock().await;
             self.settle_commit(file).await?;
         }
+        self.reclaim_fence(file).await?;
         self.check_fence(file).ok();
         Ok(())
     }

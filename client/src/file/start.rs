@@ -90,6 +90,7 @@ impl Files {
             pressure: watch::Sender::new(Level::Free),
             signals: Mutex::default(),
             table: Arc::default(),
+            reclaim_locks: Default::default(),
             losses: Arc::new(Losses::new(buffers.state.clone(), last_handle.clone())),
             handles: DashMap::default(),
             broken_handles: DashSet::default(),

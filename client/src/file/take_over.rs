@@ -331,6 +331,7 @@ impl Files {
     async fn store_file(self: &Arc<Self>, file: &Arc<OpenFile>) -> Result<OwnedMutexGuard<()>, FsError> {
         let commit_lock = file.committing.clone().lock_owned().await;
         self.settle_commit(file).await?;
+        self.reclaim_fence(file).await?;
         // A loss is handed over like any other.
         self.check_fence(file).ok();
         let blocks = file.with(|state| {

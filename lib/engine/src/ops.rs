@@ -168,7 +168,7 @@ fn dispatch<V: View>(txn: &mut Txn<'_, V>, op: OpId, command: &Command) -> Resul
     reply_of(match command {
         Command::OpenSession | Command::OpenTenantSession { .. } | Command::ReopenSession { .. }
         | Command::JoinSession { .. } | Command::CloseSession { .. } | Command::Declare { .. }
-        | Command::SkipSessions { .. } | Command::SweepSessions { .. }
+        | Command::SkipSessions { .. } | Command::SweepSessions { .. } | Command::NoteSilence(_)
         | Command::ExpireSession { .. } | Command::Cancel { .. } => change_sessions(txn, command),
         Command::Create(create) | Command::CreateNear(create) => create::create(txn, create),
         Command::CreateDelegated(create) => create::create_as(txn, create, create::Identity::Delegated(op.session)),
@@ -277,6 +277,7 @@ fn change_sessions<V: View>(txn: &mut Txn<'_, V>, command: &Command) -> Result<R
         Command::SkipSessions { count } => Ok(session::skip(txn, *count)),
         Command::JoinSession { session } => session::join(txn, *session),
         Command::SweepSessions { sessions, folders } => session::sweep(txn, sessions, *folders),
+        Command::NoteSilence(_) => Ok(Reply::Done),
         _ => unreachable!("`dispatch` passes only these"),
     }
 }

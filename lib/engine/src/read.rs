@@ -22,6 +22,7 @@ mod projects;
 mod scan;
 mod segment_users;
 mod segments;
+mod silent_clients;
 mod slot_links;
 mod small_extents;
 mod snapshot_view;
@@ -66,6 +67,7 @@ pub use segments::{
     LiveExtent, SparseSegments, extents_in, extents_in_slot, foreign_object, is_segment_live, segments_in_snapshots,
     sparse_segments,
 };
+pub use silent_clients::{may_return, orphan_holder};
 pub use slot_links::{needed_links, slot_links, unlinked_slots};
 pub use small_extents::{RUN_EXTENTS_MIN, SmallRuns, small_runs, small_runs_of};
 pub use snapshot_view::SnapshotView;

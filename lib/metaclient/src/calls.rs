@@ -3,6 +3,7 @@
 //! Not here: the verbs (`meta.rs`), retries within one session (`retry.rs`).
 
 mod commits;
+mod open_files;
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -18,6 +19,7 @@ use pando_types::request::{
 use pando_types::{Command, Envelope, Errno, ErrorKind, FsError, InodeId, OpId, Reply, SessionId, ShardId, SlotId};
 use tokio::time::timeout_at;
 
+pub(crate) use self::open_files::protect_open_files;
 use crate::boot_clock::BootInstant;
 use crate::change_record::{ChangeOutcome, ChangeRecord};
 use crate::connection::{ClusterConnection, ROOT_SLOT};
@@ -287,7 +289,7 @@ impl Calls {
         declare::mark_joined(connection, &session, ShardId(0));
         connection.sessions.replace(session.clone());
         recall_loop::start(connection, &session, ShardId(0));
-        keep_alive::start(connection, session.clone());
+        keep_alive::start(connection, session.clone(), protect_open_files);
         Ok(session)
     }
 

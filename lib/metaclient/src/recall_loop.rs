@@ -104,6 +104,7 @@ impl RecallLoop {
 
     async fn round(&mut self, connection: &Arc<ClusterConnection>) -> Result<(), FsError> {
         self.listener.keeps = connection.leases.are_enabled() && self.session.has_joined(self.shard);
+        self.listener.waits = connection.outage_timeout().is_some();
         let sent = BootInstant::now();
         let timeout = if self.has_leases { (TTL - MARGIN).saturating_sub(self.confirmed.elapsed()) } else { TTL };
         let answer = self.poll(connection, Instant::now() + timeout).await;

@@ -170,6 +170,11 @@ impl Store {
         Store { reader: Arc::new(Reader::new(objects)), cluster: self.cluster }
     }
 
+    /// A count that rises with each request that fails, also if a retry succeeds.
+    pub fn failed_tries(&self) -> u64 {
+        self.objects().failed_tries.load(std::sync::atomic::Ordering::Relaxed)
+    }
+
     fn objects(&self) -> &Objects {
         &self.reader.objects
     }

@@ -86,6 +86,7 @@ worker_kinds! {
     Heartbeats "heartbeats" URGENT SHORT,
     MapAnnouncement "map-announcement" SHARED SHORT,
     MapFetch "map-fetch" PROMPT SHORT,
+    NodeFitness "node-fitness" PROMPT SHORT,
     NodeSurvey "node-survey" SHARED SHORT,
     OperationLimits "operation-limits" URGENT SHORT,
     Placement "placement" SHARED SHORT,

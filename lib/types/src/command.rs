@@ -429,6 +429,9 @@ pub enum Command {
     /// Makes the sender the holder of a delegation whose session has ended, so that it can deliver
     /// the rest. A revoked delegation stays revoked. Reply: [`Reply::Done`]. ENOENT, ESTALE, EBUSY.
     ResumeDelegation { directory: InodeId },
+    /// Tells the next leader for how many milliseconds these sessions have been silent. Replaces
+    /// the last such list, and changes no record.
+    NoteSilence(Vec<(SessionId, u32)>),
 }
 
 /// Whether the attribute of a [`Command::SetXattr`] may or must exist.

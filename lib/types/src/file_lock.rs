@@ -101,6 +101,9 @@ pub enum LockChange {
     /// Like `TakeAtShard`. If the file has only shared locks of other clients, the client gets a
     /// [blanket lock](Lock::blanket) instead.
     Share(Lock),
+    /// Makes the client the file's home in place of its earlier session. Reply:
+    /// [`LockReply::Home`]. ESTALE if another session has a lock on the file, or has had one since.
+    Reclaim(SessionId),
 }
 
 /// The result of a [`LockChange::Take`].

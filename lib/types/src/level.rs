@@ -97,6 +97,12 @@ impl FeatureLevel {
     pub const FORWARDING: FeatureLevel = FeatureLevel(4);
     /// A client delivers the changes of a delegation also after its session has expired.
     pub const RESUMED_DELEGATIONS: FeatureLevel = FeatureLevel(4);
+    /// A client gets the file locks of its expired session back, unless another has locked since.
+    pub const RECLAIMED_LOCKS: FeatureLevel = FeatureLevel(4);
+    /// A leader logs how long sessions have been silent, and its successor counts on from there.
+    pub const LOGGED_SILENCE: FeatureLevel = FeatureLevel(4);
+    /// A node without its disk or the object store hands its shards to others.
+    pub const NODE_FITNESS: FeatureLevel = FeatureLevel(4);
 
     /// The oldest release that can run at this level, if this program knows the level.
     pub fn first_release(self) -> Option<Release> {

@@ -118,6 +118,7 @@ impl Request {
                 ClusterRequest::RunFsck(RunFsck { shard })
                 | ClusterRequest::CompareReplicas(CompareReplicas { shard })
                 | ClusterRequest::CollectGarbage(CollectGarbage { shard })
+                | ClusterRequest::ForgetSilentClients(ForgetSilentClients { shard })
                 | ClusterRequest::RecountProjects(RecountProjects { shard }),
             ) => Some(*shard),
             _ => None,

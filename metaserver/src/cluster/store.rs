@@ -4,6 +4,7 @@
 //! (`store_move.rs`).
 
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use pando_segments::{Environment, SegmentError, Store, StoreConfig};
 use pando_types::request::MountInfo;
@@ -13,16 +14,24 @@ use tracing::warn;
 
 use super::owner_mark::OwnerMark;
 
+/// Another node may be waiting for the result.
+const PROBE_TIME_MAX: Duration = Duration::from_secs(3);
+
 /// The description of the store for mounts, with the opened store or the reason why it is not open.
 pub struct NodeStore {
     present: RwLock<(MountInfo, Result<Store, String>)>,
     /// The cluster was recovered without this node.
     is_retired: AtomicBool,
+    is_lost: AtomicBool,
 }
 
 impl NodeStore {
     pub fn new(info: MountInfo, store: Result<Store, String>) -> NodeStore {
-        NodeStore { present: RwLock::new((info, store)), is_retired: AtomicBool::new(false) }
+        NodeStore {
+            present: RwLock::new((info, store)),
+            is_retired: AtomicBool::new(false),
+            is_lost: AtomicBool::new(false),
+        }
     }
 
     pub(crate) fn replace(&self, info: MountInfo, store: Result<Store, String>) {
@@ -35,6 +44,19 @@ impl NodeStore {
 
     pub(crate) fn opened(&self) -> Result<Store, FsError> {
         self.present.read().1.clone().map_err(FsError::unavailable)
+    }
+
+    /// Tries the store, and returns whether it works.
+    pub(crate) async fn probe(&self) -> bool {
+        let Ok(store) = self.opened() else { return false };
+        let works = matches!(tokio::time::timeout(PROBE_TIME_MAX, Box::pin(store.check())).await, Ok(Ok(())));
+        self.is_lost.store(!works, Ordering::Relaxed);
+        works
+    }
+
+    /// Whether the store is not open, or the last probe has failed.
+    pub(crate) fn is_lost(&self) -> bool {
+        self.is_lost.load(Ordering::Relaxed) || self.present.read().1.is_err()
     }
 
     /// Makes the server stop.

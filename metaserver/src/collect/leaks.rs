@@ -2,7 +2,7 @@
 //! shard 0.
 //!
 //! Invariant: a leaked segment is deleted only after its session has ended, when no commit can
-//! refer to it.
+//! refer to it, and its client cannot come back for it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -169,7 +169,17 @@ impl Collector {
             }
             self.peers.ask_shard(shard, None, FindSegmentsInUse { shard, segments }).await
         });
-        Ok(try_join_all(answers).await?.into_iter().flatten().collect())
+        let mut kept: BTreeSet<SegmentId> = try_join_all(answers).await?.into_iter().flatten().collect();
+        let kept = root.read(|view| {
+            for id in ids {
+                // A client that was only cut off copies these into its next session.
+                if !kept.contains(id) && read::may_return(view, root.shard, id.session, root.clock.now())? {
+                    kept.insert(*id);
+                }
+            }
+            Ok(kept)
+        });
+        kept.await
     }
 }
 

@@ -23,14 +23,26 @@ const REPORTS_PAUSE: Duration = Duration::from_millis(10);
 
 /// Removes the given orphans that no client has open. Returns whether another round is needed, as
 /// it is for very large files.
-pub(crate) async fn reclaim(leader: &Leader, inodes: Vec<InodeId>, pace: Pace) -> Result<bool, FsError> {
-    let closed = leader.closed_orphans(inodes, pace).await?;
+pub(super) async fn reclaim(leader: &Leader, inodes: Vec<InodeId>, pace: Pace) -> Result<bool, FsError> {
+    let closed = unused(leader, inodes, pace).await?;
     reclaim_closed(leader, &closed, pace).await.map(|removed| removed < closed.len() as u64)
+}
+
+/// Like [`reclaim`], but ignores expired sessions: a dead machine must not make running jobs fail.
+pub(crate) async fn reclaim_for_quota(leader: &Leader, inodes: Vec<InodeId>) -> Result<bool, FsError> {
+    let closed = leader.closed_orphans(inodes, Pace::Now).await?;
+    reclaim_closed(leader, &closed, Pace::Now).await.map(|removed| removed < closed.len() as u64)
+}
+
+async fn unused(leader: &Leader, inodes: Vec<InodeId>, pace: Pace) -> Result<Vec<InodeId>, FsError> {
+    // In this order, because a session may expire between the two.
+    let closed = leader.closed_orphans(inodes, pace).await?;
+    leader.without_silent_users(closed).await
 }
 
 /// Removes the tracked orphans that no client has open any more, and looks for further ones.
 pub(super) async fn reclaim_waiting(leader: &Leader) -> Result<(), FsError> {
-    let closed = leader.closed_orphans(leader.open_files.waiting(), Pace::Background).await?;
+    let closed = unused(leader, leader.open_files.waiting(), Pace::Background).await?;
     let removed = reclaim_closed(leader, &closed, Pace::Background).await?;
     let has_large_files = removed < closed.len() as u64;
     if leader.open_files.take_overflow() || has_large_files || closed.len() >= LARGE_ROUND_MIN {
@@ -45,8 +57,9 @@ pub(super) async fn collect_all(leader: &Leader, pace: Pace) -> Result<u64, FsEr
     let deadline = Instant::now() + REPORTS_WAIT_MAX;
     loop {
         let free = leader.replica.read(|view| read::free_orphans(view, leader.replica.shard, ORPHANS_PER_SCAN)).await?;
+        let free = leader.without_silent_users(free).await?;
         let has_orphans = !free.is_empty();
-        let closed = leader.closed_orphans(free, pace).await?;
+        let closed = unused(leader, free, pace).await?;
         if closed.is_empty() {
             if pace == Pace::Background
                 || !has_orphans

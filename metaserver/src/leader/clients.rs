@@ -42,6 +42,10 @@ pub(crate) struct Clients {
 struct Client {
     /// When the session was last renewed. `None` unless this replica leads and knows it to be open.
     last_active: Option<Instant>,
+    /// The session was open before this replica led, and has not been renewed since.
+    is_unheard: bool,
+    /// The client is known not to wait through outages.
+    gives_up: bool,
     /// `None` if the client has not polled this replica, or not for a long time.
     queue: Option<RecallQueue>,
     /// The files whose locks the client must hand back. They are kept outside `queue`, because
@@ -57,6 +61,7 @@ impl Clients {
     /// Renews a session. Returns false if the session is unknown.
     pub fn renew(&self, session: SessionId) -> bool {
         let Some(mut client) = self.table.get_mut(&session) else { return false };
+        client.is_unheard = false;
         client.last_active.as_mut().map(|at| *at = Instant::now()).is_some()
     }
 
@@ -78,6 +83,16 @@ impl Clients {
         if let Some(mut client) = self.table.get_mut(&session) {
             (client.release, client.peer) = (Some(caller.release), caller.peer.clone());
         }
+    }
+
+    pub(super) fn set_gives_up(&self, session: SessionId, gives_up: bool) {
+        if let Some(mut client) = self.table.get_mut(&session) {
+            client.gives_up = gives_up;
+        }
+    }
+
+    pub(super) fn gives_up(&self, session: SessionId) -> bool {
+        self.table.get(&session).is_some_and(|client| client.gives_up)
     }
 
     /// The version and the connection of a client, once it has contacted this replica.
@@ -120,8 +135,26 @@ impl Clients {
         self.table.get(&session).and_then(|client| client.last_active).is_some_and(|at| at.elapsed() > ttl)
     }
 
-    /// Makes the sessions equal to the sorted list `open`. Added sessions get a full TTL.
-    pub(super) fn set_sessions(&self, open: &[SessionId]) {
+    /// The sessions that a living client would have renewed by now, in order.
+    pub(super) fn overdue(&self, ttl: Duration) -> Vec<SessionId> {
+        let now = Instant::now();
+        let overdue = self.table.iter().filter(|client| {
+            // A keep-alive comes after a third of the TTL, but the next election may come sooner.
+            let limit = if client.is_unheard { ttl / 30 } else { ttl / 5 * 2 };
+            client.last_active.is_some_and(|at| now.saturating_duration_since(at) > limit)
+        });
+        let mut sessions = Vec::from_iter(overdue.map(|client| *client.key()));
+        sessions.sort_unstable();
+        sessions
+    }
+
+    pub(super) fn silence_of(&self, session: SessionId) -> Duration {
+        self.table.get(&session).and_then(|client| client.last_active).map_or(Duration::ZERO, |at| at.elapsed())
+    }
+
+    /// Makes the sessions equal to the sorted list `open`. Added sessions get a TTL, less the
+    /// `silence` that earlier leaders have seen.
+    pub(super) fn set_sessions(&self, open: &[SessionId], silence: impl Fn(SessionId) -> Option<Duration>) {
         self.update_all(|session, client| {
             if open.binary_search(&session).is_err() {
                 client.recalled_locks.clear();
@@ -132,7 +165,9 @@ impl Clients {
         for session in open {
             let mut client = self.table.entry(*session).or_default();
             if client.last_active.is_none() {
-                self.set_last_active(&mut client, Some(now));
+                let last_active = silence(*session).and_then(|silence| now.checked_sub(silence));
+                self.set_last_active(&mut client, last_active.or(Some(now)));
+                client.is_unheard = true;
             }
         }
     }
@@ -213,6 +248,7 @@ impl Clients {
     }
 
     fn set_last_active(&self, client: &mut Client, at: Option<Instant>) {
+        client.is_unheard = false;
         match (std::mem::replace(&mut client.last_active, at), at) {
             (None, Some(_)) => _ = self.session_count.fetch_add(1, Ordering::Relaxed),
             (Some(_), None) => _ = self.session_count.fetch_sub(1, Ordering::Relaxed),
@@ -256,7 +292,7 @@ mod tests {
         clients.add_session(SessionId(1));
         let old = Instant::now();
         std::thread::sleep(Duration::from_millis(2));
-        clients.set_sessions(&[SessionId(2), SessionId(3)]);
+        clients.set_sessions(&[SessionId(2), SessionId(3)], |_| None);
         assert_eq!(clients.session_count(), 2);
         assert!(!clients.renew(SessionId(1)));
         assert_eq!(clients.expired(old + Duration::from_secs(30), Duration::from_secs(30)), []);
@@ -267,7 +303,7 @@ mod tests {
         let (clients, open, closed) = (Clients::default(), SessionId(1), SessionId(2));
         clients.recall_file_locks(open, InodeId(7));
         clients.recall_file_locks(closed, InodeId(8));
-        clients.set_sessions(&[open]);
+        clients.set_sessions(&[open], |_| None);
         assert!(!clients.is_polling(open, Instant::now()));
         assert_eq!(clients.take_lock_recalls(open), [InodeId(7)]);
         assert!(!clients.has_lock_recalls(open) && clients.table.len() == 1);
@@ -278,7 +314,7 @@ mod tests {
         let (clients, session) = (Clients::default(), SessionId(1));
         clients.add_session(session);
         clients.with_queue_or_new(session, |_| ());
-        clients.set_sessions(&[]);
+        clients.set_sessions(&[], |_| None);
         assert!(clients.is_polling(session, Instant::now()), "it may still rely on its leases");
         assert!(!clients.renew(session) && clients.session_count() == 0);
 

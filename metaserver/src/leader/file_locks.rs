@@ -141,6 +141,18 @@ impl Leader {
         is_retry: bool,
         hints: ChangeHints,
     ) -> Result<Reply, FsError> {
+        let session = envelope.op.session;
+        let reply = self.apply_lock_change(envelope, is_retry, hints).await?;
+        self.withdraw_silence(session).await.map_err(|error| FsError::unavailable(error.detail))?;
+        Ok(reply)
+    }
+
+    async fn apply_lock_change(
+        &self,
+        envelope: Envelope,
+        is_retry: bool,
+        hints: ChangeHints,
+    ) -> Result<Reply, FsError> {
         let Command::Lock { inode, change } = &envelope.command else {
             return Err(FsError::bug("the command is not a change of file locks"));
         };

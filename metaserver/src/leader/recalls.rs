@@ -69,6 +69,7 @@ impl Leader {
         summary: Option<OpenSummary>,
     ) -> Poll {
         self.clients.renew(session);
+        self.clients.set_gives_up(session, !listener.waits);
         let mut poll = self.clients.begin_poll(session, listener, self.replica.group.term(), Instant::now());
         poll.has_recalls |= self.clients.has_lock_recalls(session);
         poll.has_recalls |= self.note_writer_poll(session, summary.as_ref());
@@ -92,6 +93,7 @@ impl Leader {
         // an open session.
         match self.replica.read(|view| is_open(view, self.replica.shard, session)).await? {
             true => {
+                self.withdraw_silence(session).await?;
                 let file_locks = self.clients.take_lock_recalls(session);
                 Ok(Recalled { file_locks, writes: self.take_write_recalls(session), ..recalled })
             }
@@ -266,7 +268,7 @@ mod tests {
         let clients = Clients::default();
         clients.attach_new(CLIENT, 3);
         clients.ask_if_open(CLIENT, InodeId(7));
-        let listener = Listener { attachment: 2 << 32 | 5, dropped: 40, keeps: false };
+        let listener = Listener { attachment: 2 << 32 | 5, dropped: 40, ..Listener::default() };
         let poll = clients.begin_poll(CLIENT, listener, 3, Instant::now());
         assert_eq!((poll.orphans, poll.has_recalls), (vec![], true));
     }

@@ -1,8 +1,8 @@
 //! Opens, renews, closes and expires client sessions.
 //!
-//! The list of sessions is replicated, but the time of their last request is not (`clients.rs`), so
-//! a new leader gives every session a full TTL. Invariants: a session ends only through the log; it
-//! expires only after this leader has seen [`session_ttl`] of silence.
+//! The list of sessions is replicated, but the time of their last request is not (`clients.rs`). A
+//! new leader knows only of long silences (`silence.rs`). Invariants: a session ends only through
+//! the log; it expires only after working leaders have seen [`session_ttl`] of silence.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,6 +43,8 @@ impl Leader {
         match self.replica.proposer.propose_own(open).await? {
             Reply::Session(session) => {
                 self.clients.add_session(session);
+                // Until its first poll says otherwise.
+                self.clients.set_gives_up(session, true);
                 self.clients.attach_new(session, self.replica.group.term());
                 Ok(session)
             }
@@ -63,14 +65,15 @@ impl Leader {
     pub(crate) async fn keep_alive(&self, session: SessionId) -> Result<(), FsError> {
         if self.clients.renew(session) {
             // Confirm leadership: a newer leader may have closed the session.
-            return self.replica.read(|_| Ok(())).await;
+            self.replica.read(|_| Ok(())).await?;
+            return self.withdraw_silence(session).await;
         }
         if !self.replica.read(|view| is_open(view, self.replica.shard, session)).await? {
             let silence_ms = session_ttl().as_millis();
             return Err(FsError::stale(format!("session {session} has ended after {silence_ms} ms of silence")));
         }
         self.clients.add_session(session);
-        Ok(())
+        self.withdraw_silence(session).await
     }
 
     /// Records what a session may hold. Fails as `Stale` if the session has ended.
@@ -127,6 +130,7 @@ impl Leader {
             if holdings == Some(Holdings::Away) {
                 self.clients.remove_session(session);
             } else {
+                self.keep_last_poll(session);
                 self.expire_session(session).await?;
                 info!(%shard, %session, "ended a silent session");
             }
@@ -137,6 +141,7 @@ impl Leader {
     /// Ends a session whose client is done, or is shut out.
     pub(crate) async fn close_session(&self, session: SessionId) -> Result<Reply, FsError> {
         self.end_write_leases(session);
+        self.last_polls.remove(session);
         self.end_session(session, Command::CloseSession { session }).await
     }
 
@@ -165,14 +170,14 @@ impl Leader {
     async fn reload_sessions(&self) -> Result<(), FsError> {
         // This starts the time of the old leases, also if no change comes for a while.
         self.find_old_leases().await?;
-        self.clients.set_sessions(&self.present_sessions().await?);
+        self.clients.set_sessions(&self.present_sessions().await?, |session| self.replica.silence.of(session));
         Ok(())
     }
 }
 
 /// Closes silent sessions while this replica leads. Runs until it is dropped.
 pub(crate) async fn expire(worker: Worker, leader: Arc<Leader>, ttl: Duration) {
-    let mut ticks = tokio::time::interval(EXPIRY_INTERVAL.min(ttl / 3));
+    let mut ticks = tokio::time::interval(EXPIRY_INTERVAL.min(ttl / 30));
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut reloaded = None;
     loop {
@@ -187,9 +192,10 @@ pub(crate) async fn expire(worker: Worker, leader: Arc<Leader>, ttl: Duration) {
 
 /// `reloaded` is when this leader last read the list of sessions.
 async fn close_silent(leader: &Leader, ttl: Duration, reloaded: &mut Option<Instant>) -> Result<(), FsError> {
+    leader.last_polls.remove_old();
     // No client can renew its session in a frozen shard.
     if !leader.is_active() || leader.replica.summary().frozen.is_some() {
-        leader.clients.set_sessions(&[]);
+        leader.clients.set_sessions(&[], |_| None);
         leader.open_files.clear();
         *reloaded = None;
         return Ok(());
@@ -206,7 +212,8 @@ async fn close_silent(leader: &Leader, ttl: Duration, reloaded: &mut Option<Inst
         *reloaded = Some(Instant::now());
     }
     leader.close_evicted().await;
-    leader.close_expired(ttl).await.inspect_err(|error| warn!(%shard, %error, "cannot end a silent session yet"))
+    leader.close_expired(ttl).await.inspect_err(|error| warn!(%shard, %error, "cannot end a silent session yet"))?;
+    leader.note_silence(ttl).await
 }
 
 /// Whether a session is open in this shard.

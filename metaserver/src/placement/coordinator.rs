@@ -10,14 +10,14 @@ use std::time::Duration;
 use futures::future::join_all;
 use pando_tasks::Worker;
 use pando_types::limits::SHARDS_MAX;
-use pando_types::request::SplitGoal;
+use pando_types::request::{CheckFitness, SplitGoal};
 use pando_types::{FeatureLevel, FsError, ShardId};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
 use super::map::change_map;
 use super::mover::log_failure;
-use super::{healing, leaders, merges, planner, resize, shards};
+use super::{fitness, healing, leaders, merges, planner, resize, shards};
 use crate::node::LocalNode;
 use crate::node::health::ClusterHealth;
 use crate::replica::Replica;
@@ -70,8 +70,10 @@ impl Coordinator<'_> {
         self.resized = Instant::now();
         let split = self.resize(root, health).await?;
         let mut transfers = leaders::transfers(&*self.node.cluster.map()?, health);
-        transfers.retain(|(shard, _)| !split.contains(shard));
         let node = self.node;
+        let targets = transfers.iter().map(|(_, to)| *to).collect();
+        let fit = fitness::fit_among(node, targets, CheckFitness::KnownFaults).await;
+        transfers.retain(|(shard, to)| !split.contains(shard) && fit.contains(to));
         join_all(transfers.into_iter().map(|(shard, to)| async move {
             info!(%shard, %to, "transferring leadership to balance the load");
             log_failure(shards::transfer(node, shard, to).await, "cannot transfer a shard's leadership yet");

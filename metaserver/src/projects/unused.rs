@@ -14,7 +14,6 @@ use tokio::time::Instant;
 use crate::collect::orphans;
 use crate::leader::Leader;
 use crate::node::LocalNode;
-use crate::tasks::Pace;
 
 /// How long clients may take to answer. A request between nodes times out after twice as long.
 const WAIT_MAX: Duration = Duration::from_secs(1);
@@ -87,7 +86,7 @@ async fn wait_for_purges(
 async fn reclaim(leader: &Leader, mut inodes: Vec<InodeId>, deadline: Instant) -> Result<bool, FsError> {
     leader.open_files.forget_reports(&inodes);
     loop {
-        let is_incomplete = orphans::reclaim(leader, inodes.clone(), Pace::Now).await?;
+        let is_incomplete = orphans::reclaim_for_quota(leader, inodes.clone()).await?;
         {
             let view = leader.replica.kv.view();
             inodes.retain(|inode| !leader.open_files.is_reported_open(*inode) && read::project(&view, *inode).is_ok());

@@ -110,7 +110,7 @@ pub(crate) fn restrict_delegations(turn: Option<&Turn<'_>>, command: Command) ->
 fn demand_of<'a>(leader: &Leader, caller: &Caller, command: &'a Command) -> Demand<'a> {
     let demand = Demand::new(command.facts().home.first(), Work::Change(command));
     match command {
-        Command::Lock { change: LockChange::Release(_) | LockChange::HandBack(_), .. }
+        Command::Lock { change: LockChange::Release(_) | LockChange::HandBack(_) | LockChange::Reclaim(_), .. }
         | Command::Cancel { .. }
         | Command::ReleaseOrphans { .. } => Demand { may_wait: false, ..demand },
         // A client commits its closed files before it returns a directory.

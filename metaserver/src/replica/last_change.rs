@@ -28,6 +28,7 @@ pub(super) fn is_change(entry: &LogEntry) -> bool {
                 | Freeze { .. }
                 | Thaw { .. }
                 | SweepSessions { .. }
+                | NoteSilence(_)
                 | LinkSlots { .. }
                 | OpenSession
                 | OpenTenantSession { .. }

@@ -21,6 +21,7 @@ use tracing::{error, warn};
 
 use super::digest::{self, DigestSlot};
 use super::last_change::{LastChange, is_change};
+use super::silence::LoggedSilence;
 use super::{ShardSummary, image};
 use crate::cluster::Cluster;
 use crate::scheduler::Scheduler;
@@ -43,6 +44,7 @@ pub(super) struct StateMachine {
     pub time: Arc<AtomicI64>,
     pub scheduler: Arc<Scheduler>,
     pub last_change: Arc<Mutex<LastChange>>,
+    pub silence: Arc<LoggedSilence>,
     /// The result of [`Machine::precompute`]. Any change of the state ends it.
     pub precomputed: Option<Precomputed>,
 }
@@ -70,6 +72,7 @@ impl StateMachine {
             self.adopt_stamps(&entry)?;
             let begun = Instant::now();
             let applied = self.engine.write(mark, batch).map_err(MachineError::new)?;
+            self.silence.apply(&entry);
             if is_change(&entry) {
                 self.note_change();
             }
@@ -81,6 +84,7 @@ impl StateMachine {
         entries.iter().try_for_each(|entry| self.adopt_stamps(entry))?;
         let begun = Instant::now();
         let applied = self.apply_with_retries(mark, &entries).map_err(MachineError::new)?;
+        entries.iter().for_each(|entry| self.silence.apply(entry));
         if entries.iter().any(is_change) {
             self.note_change();
         }
@@ -211,6 +215,7 @@ impl Machine for StateMachine {
         chunks: &mut dyn Iterator<Item = Result<Bytes, MachineError>>,
     ) -> Result<(), MachineError> {
         self.precomputed = None;
+        self.silence.clear();
         self.summary.send_modify(|published| {
             let images = published.images + 1;
             *published = Arc::new(ShardSummary { slots: Slots::of([]), images, ..ShardSummary::clone(published) });

@@ -24,6 +24,7 @@ fn machine() -> StateMachine {
         time: Arc::default(),
         scheduler: Arc::new(Scheduler::new(Arc::default())),
         last_change: Arc::default(),
+        silence: Arc::default(),
         precomputed: None,
     };
     machine.apply(b"1", &[create("a")]).unwrap();

@@ -161,6 +161,7 @@ impl RunningNode {
         workers.start(WorkerKind::Heartbeats, |worker| node.clone().run_heartbeats(worker));
         workers.start(WorkerKind::NodeSurvey, |worker| mover::run(worker, node.clone()));
         workers.start(WorkerKind::Placement, |worker| coordinator::run(worker, node.clone()));
+        workers.start(WorkerKind::NodeFitness, |worker| crate::placement::fitness::run(worker, node.clone()));
         workers.start(WorkerKind::MapAnnouncement, |worker| map::announce(worker, node.clone()));
         workers.start(WorkerKind::ShardMerges, |worker| replicas::retired::run(worker, node.clone()));
         workers.start(WorkerKind::SlotLinks, |worker| crate::projects::old_slots::run(worker, node.clone()));

@@ -10,9 +10,9 @@ use pando_types::command::{Commit, CommitContent, Create, FileCommit, NewNode, N
 use pando_types::delegation::Delivery;
 use pando_types::limits::DELEGATION_TTL_MS;
 use pando_types::request::{
-    ApplyChange, CloseSession, CollectGarbage, Collected, DirectoryPage, FindSegmentsInUse, GetAttr, InodeQuery,
-    InodeRef, KeepAlive, Listener, Located, Lookup, OpenSession, Partial, PollRecalls, ReadDir, ReadMountInfo,
-    ReadShardMap, ReadStatus, Request, RequestMessage, Response, RunFsck,
+    ApplyChange, CloseSession, CollectGarbage, Collected, DirectoryPage, FindSegmentsInUse, ForgetSilentClients,
+    GetAttr, InodeQuery, InodeRef, KeepAlive, Listener, Located, Lookup, OpenSession, Partial, PollRecalls, ReadDir,
+    ReadMountInfo, ReadShardMap, ReadStatus, Request, RequestMessage, Response, RunFsck,
 };
 use pando_types::shard_map::ClusterTag;
 use pando_types::{
@@ -465,11 +465,15 @@ async fn garbage_from_before_a_restart_is_collected() {
     until(|| async {
         assert_eq!(after.ask(keep.clone()).await, Ok(Response::Done));
         let Ok(Response::Status(status)) = after.ask(ReadStatus).await else { panic!("no status") };
-        // The session that was open when the server stopped has ended, and what it held has gone.
-        (status.sessions, status.totals.inodes) == (1, 1)
+        status.sessions == 1
     })
     .await;
     after.collect().await;
+    assert_eq!(in_store(&store).await.len(), 2, "the client may only be cut off");
+    assert_eq!(after.ask(ForgetSilentClients { shard: ShardId(0) }).await, Ok(Response::Done));
+    after.collect().await;
+    let Ok(Response::Status(status)) = after.ask(ReadStatus).await else { panic!("no status") };
+    assert_eq!(status.totals.inodes, 1);
     until(|| async { in_store(&store).await.is_empty() }).await;
     after.assert_clean().await;
     server.shutdown().await.unwrap();

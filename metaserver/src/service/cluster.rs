@@ -34,6 +34,7 @@ pub(super) async fn dispatch(
     match request {
         ClusterRequest::RunFsck(request) => answer(request, |r| fsck(service, node, r.shard)).await,
         ClusterRequest::CompareReplicas(request) => answer(request, |r| compare::now(node, r.shard)).await,
+        ClusterRequest::ForgetSilentClients(request) => answer(request, |r| forget_silent(node, r.shard)).await,
         ClusterRequest::CollectGarbage(request) => answer(request, |r| collect(service, node, r.shard)).await,
         ClusterRequest::ChangeNode(request) => {
             answer(request, |r| membership::change_node(node, r.node, r.change)).await
@@ -108,6 +109,10 @@ async fn fsck(service: &Service, node: &LocalNode, shard: ShardId) -> Result<Fsc
         }
     }
     Ok(report)
+}
+
+async fn forget_silent(node: &LocalNode, shard: ShardId) -> Result<(), FsError> {
+    Box::pin(node.leader(shard)?.forget_silent_clients()).await
 }
 
 async fn collect(service: &Service, node: &LocalNode, shard: ShardId) -> Result<Collected, FsError> {

@@ -19,7 +19,7 @@ use crate::collect::{history, leaks};
 use crate::cross_shard::{away_sessions, logged, outcome, removed, snapshots};
 use crate::damage::{self, audit};
 use crate::node::LocalNode;
-use crate::placement::{map, membership, merges, shards, survey};
+use crate::placement::{fitness, map, membership, merges, shards, survey};
 use crate::projects::{escrow, moves, nesting, retag, unused, usage};
 use crate::status::node_report;
 use crate::{incarnation, qos, store_move, tenants};
@@ -82,6 +82,7 @@ pub(super) async fn dispatch(node: &LocalNode, caller: &Caller, request: PeerReq
         PeerRequest::SettleMoves(request) => {
             answer(request, |r| moves::settle_others(node, r.payer, ProjectId::NONE).boxed()).await
         }
+        PeerRequest::CheckFitness(request) => answer(request, |r| fitness::is_fit(node, r).map(Ok).boxed()).await,
         PeerRequest::ReadClocks(request) => answer(request, |_| ready(Ok(clocks(node)))).await,
         PeerRequest::FindDamaged(request) => answer(request, |r| damage::find(node, r).boxed()).await,
         PeerRequest::MarkAncestors(request) => answer(request, |r| damage::mark(node, r).boxed()).await,

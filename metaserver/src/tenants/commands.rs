@@ -141,7 +141,8 @@ fn each_inode(command: &mut Command, visit: &mut impl FnMut(&mut InodeId, Option
         | RewindTime(_) | SetProjects(_) | MarkProject { .. } | Retag { .. } | RecallAllowance { .. }
         | GrantAllowance { .. } | NearQuota(_) | Purge { .. } | Repack(_) | SetAccessKey { .. }
         | SkipSessions { .. } | Declare { .. } | Unlog { .. } | EndGeneration | AmendSnapshots(_) | ExpireSession { .. }
-        | Freeze { .. } | Thaw { .. } | SweepSessions { .. } | LinkSlots { .. } | Unfragment { .. } => {
+        | Freeze { .. } | Thaw { .. } | SweepSessions { .. } | LinkSlots { .. } | Unfragment { .. }
+        | NoteSilence(_) => {
             return Err(FsError::user(Errno::EPERM));
         }
     }

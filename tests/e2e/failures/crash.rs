@@ -194,7 +194,7 @@ fn assert_gc_removes_crash_garbage(pando: &Pando, writers: &mut [Writer]) {
         }
         (sessions <= 1).then_some(())
     });
-    collected += deleted(&pando.json("gc"));
+    collected += deleted(&pando.json("gc --include-silent-mounts"));
     let again = pando.json("gc");
     eprintln!("{collected} segments collected, within {:?}", start.elapsed());
     assert_eq!(deleted(&again), 0, "a second collection found more: {again}");

@@ -28,9 +28,9 @@ const SETTLING_TIME: Duration = Duration::from_secs(11);
 
 #[derive(Clone, Copy)]
 pub struct Size {
-    mounts: usize,
-    nodes: u64,
-    shards: u32,
+    pub mounts: usize,
+    pub nodes: u64,
+    pub shards: u32,
 }
 
 impl Size {

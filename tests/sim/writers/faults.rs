@@ -37,6 +37,8 @@ pub enum Fault {
     DayOfSilence,
     /// One link to a server is broken, in one direction or in both.
     BrokenLink,
+    /// The disk of a leader is slow, or hangs.
+    SlowDisk,
 }
 
 impl Fault {
@@ -139,6 +141,7 @@ async fn apply(job: &Job, machine: &Machine, fault: Fault) {
         }
         Fault::DayOfSilence => day_of_silence(job, machine).await,
         Fault::BrokenLink => break_link(job, machine).await,
+        Fault::SlowDisk => slow_disk(job, machine).await,
         Fault::HoursOfSilence => {
             let all = || job.machines.iter().chain([&job.observer]);
             machine.link.set(LinkState::LosesAnswers);
@@ -188,6 +191,19 @@ async fn break_link(job: &Job, machine: &Machine) {
     sleep(Duration::from_secs(5)).await;
 }
 
+async fn slow_disk(job: &Job, machine: &Machine) {
+    let world = &job.world;
+    let shard = world.random.pick(&world.map().await.shards).id;
+    let leader = world.leader(shard).await;
+    world.net.set(Rates::default());
+    let delay = *world.random.pick(&[Duration::from_secs(1), Duration::from_secs(8), Duration::MAX]);
+    world.disk(leader).set_delay(delay);
+    super::pauses::require_progress(job, machine).await;
+    super::pauses::require_progress(job, machine).await;
+    world.disk(leader).set_delay(Duration::ZERO);
+    sleep(Duration::from_secs(5)).await;
+}
+
 async fn store_outage(job: &Job, machine: &Machine) {
     for operation in [StoreOperation::Put, StoreOperation::Get] {
         machine.store_faults.inject(operation, pando_segments::Fault::Refuse, u32::MAX);
@@ -210,9 +226,12 @@ async fn outage(job: &Job) {
     if random.one_in(3) {
         faults::reshape(&job.world).await;
     }
-    // This deletes the uncommitted segments of an expired session.
-    if job.scenario.may_lose && random.one_in(3) {
-        job.observer.client().meta().collect(Duration::from_secs(10)).await.ok();
+    if random.one_in(3) {
+        let meta = job.observer.client().meta().clone();
+        if job.scenario.may_lose && random.one_in(2) {
+            meta.forget_silent_clients().await.ok();
+        }
+        meta.collect(Duration::from_secs(10)).await.ok();
     }
     sleep(time - before).await;
 }

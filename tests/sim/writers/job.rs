@@ -155,6 +155,7 @@ impl Job {
         // The session of a machine that has rebooted may take minutes to end in all shards.
         for pause_seconds in [2, 10, 40, 100, 300] {
             sleep(Duration::from_secs(pause_seconds)).await;
+            client.meta().forget_silent_clients().await.unwrap();
             client.meta().collect(TIMEOUT).await.unwrap();
             if self.world.store.list().count().await == 0 {
                 break;

@@ -40,6 +40,10 @@ impl Ranks {
         let run = job.new_directory(machine, *random.pick(&job.directories)).await?;
         let mode = OpenMode { append: random.one_in(2), ..WRITE };
         let log = SimFile::open(machine, create(machine, run, "log", NewNode::File).await?, mode).await?;
+        // As HDF5 does with each file that it writes.
+        if random.one_in(2) {
+            log.lock(true).await?;
+        }
         let mut lines = Vec::new();
         for _ in 0..3 {
             let line = format!("step {}\n", job.unique());
@@ -48,6 +52,7 @@ impl Ranks {
             self.save(job, machine, job.new_directory(machine, run).await?).await?;
             job.pause().await;
         }
+        log.unlock().await;
         log.close().await?;
         self.files.borrow_mut().push((DirectoryEntry { parent: run, name: "log" }, lines));
         Ok(())

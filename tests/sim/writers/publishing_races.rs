@@ -159,6 +159,7 @@ async fn rename_without_an_answer(job: &Job, machine: &Machine, is_replaced: boo
     sleep(BEYOND_A_DEADLINE).await;
     names.assert_model_is(job, NEW).await;
     let meta = job.observer.client().meta().clone();
+    meta.forget_silent_clients().await.unwrap();
     meta.collect(TIMEOUT).await.unwrap();
     assert_eq!(meta.getattr(old).await.unwrap_err().errno, Errno::ENOENT, "the replaced file stays");
 }

@@ -12,7 +12,6 @@ use tokio::time::sleep;
 use super::file::{SimFile, WRITE, read_file};
 use super::job::{Job, name};
 use super::link::LinkState;
-use super::machine::Machine;
 
 const APPEND: OpenMode = OpenMode { append: true, ..WRITE };
 /// Write-back has sent a commit by then.
@@ -26,8 +25,10 @@ pub async fn run_all(job: &Job) {
         }
     }
     crash_after_truncating_an_unanswered_commit(job).await;
+    crash_reports_a_large_write_behind_a_commit(job).await;
     for is_contended in [false, true] {
         unlock_without_the_store(job, is_contended).await;
+        lock_outlasts_its_session(job, is_contended).await;
     }
     for is_replaced in [false, true] {
         lock_is_lost(job, is_replaced).await;
@@ -105,7 +106,7 @@ async fn lock_is_lost(job: &Job, is_replaced: bool) {
     if is_replaced {
         machine.replace().await;
     }
-    expire_session(machine).await;
+    lose_lock(job, inode).await;
     assert!(old.sync().await.is_err(), "a write has outlived its lock");
     let new = SimFile::open(machine, inode, WRITE).await.unwrap();
     assert!(new.try_lock().await.unwrap());
@@ -116,10 +117,49 @@ async fn lock_is_lost(job: &Job, is_replaced: bool) {
     assert_eq!(read_file(&job.observer, inode).await.unwrap(), b"new");
 }
 
-async fn expire_session(machine: &Machine) {
+/// The first machine is frozen, and another has the lock for a while.
+async fn lose_lock(job: &Job, inode: InodeId) {
+    job.machines[0].set_frozen(true);
+    sleep(BEYOND_A_SESSION).await;
+    let other = SimFile::open(&job.machines[1], inode, WRITE).await.unwrap();
+    assert!(other.try_lock().await.unwrap());
+    other.unlock().await;
+    other.close().await.unwrap();
+    job.machines[0].set_frozen(false);
+}
+
+/// Nobody else has wanted it, so its program notices nothing.
+async fn lock_outlasts_its_session(job: &Job, is_contended: bool) {
+    let inode = job.shared_file().await;
+    let machine = &job.machines[0];
+    let file = SimFile::open(machine, inode, WRITE).await.unwrap();
+    let other = SimFile::open(&job.machines[1], inode, WRITE).await.unwrap();
+    assert!(file.try_lock().await.unwrap());
+    if is_contended {
+        assert!(!other.try_lock().await.unwrap());
+    }
+    file.write(0, b"kept").await.unwrap();
     machine.set_frozen(true);
     sleep(BEYOND_A_SESSION).await;
     machine.set_frozen(false);
+    file.sync().await.unwrap();
+    assert!(!other.try_lock().await.unwrap());
+    file.unlock().await;
+    assert!(other.try_lock().await.unwrap());
+    assert_eq!(other.read(0, 10).await.unwrap(), "kept");
+}
+
+/// The journal does not take such a write.
+async fn crash_reports_a_large_write_behind_a_commit(job: &Job) {
+    let machine = &job.machines[0];
+    let file = SimFile::open(machine, job.shared_file().await, APPEND).await.unwrap();
+    file.write(0, b"1").await.unwrap();
+    machine.link.set(LinkState::LosesAnswers);
+    sleep(WRITE_BACK).await;
+    file.write(0, &vec![2; 100_000]).await.unwrap();
+    machine.link.set(LinkState::Up);
+    machine.crash(Duration::ZERO).await;
+    file.sync().await.unwrap_err();
 }
 
 /// As in `flock FILE program`, where the program opens the file itself.
@@ -129,7 +169,7 @@ async fn lock_of_a_parent_process_is_lost(job: &Job, is_replaced: bool) {
     let parent = SimFile::open(machine, inode, WRITE).await.unwrap();
     assert!(parent.try_lock().await.unwrap());
     let early = SimFile::open(machine, inode, APPEND).await.unwrap();
-    expire_session(machine).await;
+    lose_lock(job, inode).await;
     sleep(WRITE_BACK).await;
     if is_replaced {
         machine.replace().await;
@@ -154,7 +194,7 @@ async fn read_lock_is_lost(job: &Job) {
     let read = Lock { owner, flavour: Flavour::Range, start: 0, end: 9, exclusive: false, pid: 1 };
     locks.take(inode, read).await.unwrap();
     log.write(0, b"line").await.unwrap();
-    expire_session(machine).await;
+    lose_lock(job, inode).await;
     log.sync().await.unwrap();
     locks.take(inode, Lock { exclusive: true, ..read }).await.unwrap_err();
     locks.release(inode, read).await.unwrap();

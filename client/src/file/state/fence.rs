@@ -40,6 +40,12 @@ impl FileState {
         self.drop_unneeded_fence();
     }
 
+    pub(crate) fn move_fence(&mut self, from: SessionId, to: SessionId) {
+        if let Some(fence) = self.fencing.fence.as_mut().filter(|fence| fence.session == from) {
+            fence.session = to;
+        }
+    }
+
     /// Records that the programs have released their last exclusive lock.
     pub(crate) fn mark_unlocked(&mut self) {
         if let Some(fence) = &mut self.fencing.fence {

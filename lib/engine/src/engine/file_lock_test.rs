@@ -111,3 +111,28 @@ fn blanket_locks_block_a_writer_until_their_real_locks_are_handed_back() {
     assert_eq!(change(&mut world, file, LockChange::TakeAtShard(exclusive)), Reply::Lock(LockReply::Taken(second)));
     world.fsck();
 }
+
+#[test]
+fn locks_of_an_expired_session_are_reclaimed_only_if_nobody_has_locked_since() {
+    let mut world = World::new();
+    let lock = range(1, 0, 9, true);
+    let [home, stored, taken, closed] = ["a", "b", "c", "d"].map(|name| world.file(ROOT, name));
+    for file in [home, stored, taken, closed] {
+        take(&mut world, file, lock);
+    }
+    change(&mut world, stored, LockChange::HandBack(vec![lock]));
+    let (earlier, _) = as_other(&mut world);
+    world.lead(Command::ExpireSession { session: earlier });
+    take(&mut world, taken, lock);
+    change(&mut world, taken, LockChange::HandBack(vec![]));
+
+    let (_, session) = as_other(&mut world);
+    for file in [home, stored] {
+        let reply = change(&mut world, file, LockChange::Reclaim(earlier));
+        assert_eq!(reply, Reply::Lock(LockReply::Home { session, locks: None }));
+    }
+    assert_eq!(change(&mut world, taken, LockChange::Reclaim(earlier)), Reply::Refused(Errno::ESTALE));
+    world.lead(Command::CloseSession { session: earlier });
+    assert_eq!(change(&mut world, closed, LockChange::Reclaim(earlier)), Reply::Refused(Errno::ESTALE));
+    world.fsck();
+}

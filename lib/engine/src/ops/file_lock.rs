@@ -5,6 +5,7 @@
 //! Not here: recalls and waiting (metaserver), and conflict rules (`pando_types::file_lock`).
 //! Invariant: an ended session holds no locks.
 
+use pando_types::caller::TenantId;
 use pando_types::file_lock::{Lock, LockChange, LockReply, LockTable};
 use pando_types::limits::LOCKS_PER_FILE_MAX;
 use pando_types::{Errno, FeatureLevel, FileKind, InodeId, Reply, SessionId};
@@ -50,6 +51,7 @@ pub(super) fn change<V: View>(
             }
             Ok(Reply::Done)
         }
+        LockChange::Reclaim(earlier) => reclaim(txn, id, *earlier, session),
         LockChange::HandBack(locks) => {
             let table = LockTable::of(locks.iter().map(|lock| lock.of(session)).collect()).ok_or(Errno::EINVAL)?;
             match known {
@@ -63,6 +65,26 @@ pub(super) fn change<V: View>(
             }
         }
     }
+}
+
+/// Every change of a record drops the ended sessions from it. So one that still names `earlier`
+/// proves that no other client has had a lock since.
+fn reclaim<V: View>(
+    txn: &mut Txn<'_, V>,
+    id: InodeId,
+    earlier: SessionId,
+    session: SessionId,
+) -> Result<Reply, OpError> {
+    let value = txn.get(&file_lock::key(id))?.ok_or(Errno::ESTALE)?;
+    let is_untouched = match FileLocks::decode(&value)? {
+        FileLocks::Home(home) => home == earlier,
+        FileLocks::Shared(table) => table.belongs_to(earlier),
+    };
+    if !is_untouched || TenantId::of(earlier) != TenantId::of(session) || !super::session::may_return(txn, earlier)? {
+        return Err(Errno::ESTALE.into());
+    }
+    txn.put(file_lock::key(id), FileLocks::Home(session).encode());
+    Ok(Reply::Lock(LockReply::Home { session, locks: None }))
 }
 
 fn blanket_of<V: View>(txn: &Txn<'_, V>, table: &LockTable, session: SessionId) -> Option<Lock> {

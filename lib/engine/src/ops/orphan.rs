@@ -1,6 +1,6 @@
 //! Orphans: inodes without a name, kept while their session has them open, then reclaimed.
 
-use pando_types::{InodeId, Reply, SessionId};
+use pando_types::{FeatureLevel, InodeId, Reply, SessionId};
 
 use super::commit::guard;
 use super::{OpError, file_lock};
@@ -56,14 +56,19 @@ pub(super) fn delete_record<V: View>(txn: &mut Txn<'_, V>, id: InodeId, holder: 
     txn.delete(orphan::index_key(holder, id));
 }
 
-/// Releases the orphans that a session has closed. Ignores inodes that it does not hold.
+/// Releases the orphans that a session has closed. Ignores those of other open sessions.
 pub(super) fn release<V: View>(txn: &mut Txn<'_, V>, session: SessionId, inodes: &[InodeId]) -> Result<Reply, OpError> {
     for &id in inodes {
-        if session != SessionId::LEADER && find(txn, id)?.is_some_and(|orphan| orphan.holder == session) {
+        let Some(Orphan { holder, .. }) = find(txn, id)? else { continue };
+        if holder == SessionId::LEADER {
+            continue;
+        }
+        // The client may have unlinked the file in an earlier session.
+        if holder == session || (txn.level() >= FeatureLevel::KEPT_REPLIES && !txn.session_alive(holder)?) {
             if txn.head(id)?.is_none() {
                 return Err(Corrupt(format!("orphan {id} has no inode")).into());
             }
-            delete_record(txn, id, session);
+            delete_record(txn, id, holder);
             orphan_or_remove(txn, id, SessionId::LEADER)?;
         }
     }

@@ -66,8 +66,12 @@ pub(super) fn declare<V: View>(
     if txn.declare(session, declaration)? { Ok(Reply::Done) } else { Err(Errno::ESTALE.into()) }
 }
 
-/// Ends a session whose client waits for no reply.
+/// Ends a session whose client waits for no reply. If it has expired, nothing is kept for it now.
 pub(super) fn close<V: View>(txn: &mut Txn<'_, V>, session: SessionId) -> Result<Reply, OpError> {
+    if let Some(expired) = find_ended(txn, session)?.filter(|ended| ended.replies_from.is_some()) {
+        txn.delete_replies(session)?;
+        txn.put(ended_session::key(txn.shard(), session), EndedSession { replies_from: None, ..expired }.encode());
+    }
     end(txn, session, false)
 }
 

@@ -111,6 +111,11 @@ impl Model {
         dead
     }
 
+    fn is_released_by(&self, id: InodeId, session: SessionId) -> bool {
+        let Some(holder) = self.nodes.get(&id).and_then(|node| node.holder) else { return false };
+        holder == session || (holder != SessionId::LEADER && !self.sessions.contains_key(&holder))
+    }
+
     pub fn free_orphans(&self) -> BTreeSet<InodeId> {
         let free = |node: &Node| node.holder.is_some_and(|holder| !self.sessions.contains_key(&holder));
         self.nodes.iter().filter(|(_, node)| free(node)).map(|(id, _)| *id).collect()
@@ -225,7 +230,7 @@ impl Model {
             }
             Command::ReleaseOrphans { inodes } => {
                 for id in inodes {
-                    if self.nodes.get(id).is_some_and(|node| node.holder == Some(session)) {
+                    if self.is_released_by(*id, session) {
                         self.orphan_or_remove(*id, SessionId::LEADER);
                     }
                 }
@@ -266,6 +271,7 @@ impl Model {
             | Command::Freeze { .. }
             | Command::Thaw { .. }
             | Command::SweepSessions { .. }
+            | Command::NoteSilence(_)
             | Command::LinkSlots { .. }
             | Command::CreateSnapshotAtHome { .. }
             | Command::DeleteSnapshotAtHome { .. }

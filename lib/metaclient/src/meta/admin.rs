@@ -10,10 +10,11 @@ use futures::{StreamExt, TryStreamExt};
 use pando_types::backup::RestorePoint;
 use pando_types::comparison::Comparison;
 use pando_types::request::{
-    AcceptRestore, Answer, ChangeNode, CollectGarbage, Collected, CompareReplicas, FragmentDirectory, FsckReport,
-    ListSchedules, ListStaged, ListUnstoredSessions, MakeRestorePoint, MountInfo, MoveReplica, MoveStore, NodeChange,
-    PinRestorePoints, RaiseLevel, ReadActivity, ReadMountInfo, ReadShardMap, ReadSnapshotTotals, ReadStatus,
-    ReadTotals, RunFsck, SplitShard, Status, StoreCheck, SumTotals, Totals, TransferShard,
+    AcceptRestore, Answer, ChangeNode, CollectGarbage, Collected, CompareReplicas, ForgetSilentClients,
+    FragmentDirectory, FsckReport, ListSchedules, ListStaged, ListUnstoredSessions, MakeRestorePoint, MountInfo,
+    MoveReplica, MoveStore, NodeChange, PinRestorePoints, RaiseLevel, ReadActivity, ReadMountInfo, ReadShardMap,
+    ReadSnapshotTotals, ReadStatus, ReadTotals, RunFsck, SplitShard, Status, StoreCheck, SumTotals, Totals,
+    TransferShard,
 };
 use pando_types::shard_map::ShardMap;
 use pando_types::staging::lost_location;
@@ -322,6 +323,22 @@ impl Meta {
             sum.objects += found.objects;
         }
         Ok(sum)
+    }
+
+    /// Declares the clients with expired sessions dead, so that [`Meta::collect`] deletes their
+    /// uncommitted data and their unlinked files. One that was only cut off then gets errors.
+    pub async fn forget_silent_clients(&self) -> Result<(), FsError> {
+        let connection = self.connection();
+        let shards = self.current_shards().await?;
+        // An older cluster keeps nothing for them.
+        if connection.router.level() < FeatureLevel::KEPT_REPLIES {
+            return Ok(());
+        }
+        for (_, slot) in shards {
+            let request = || ForgetSilentClients { shard: connection.router.shard(slot) };
+            across_merges(|| connection.call_long(slot, request(), connection.deadline())).await?;
+        }
+        Ok(())
     }
 
     /// The shards of the newest map.

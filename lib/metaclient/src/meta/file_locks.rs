@@ -2,7 +2,7 @@
 
 use pando_types::file_lock::{Lock, LockChange, LockReply};
 use pando_types::request::{FindBlocker, KeepAlive, ReadLockHost};
-use pando_types::{Command, FsError, InodeId, Reply, SessionId};
+use pando_types::{Command, ErrorKind, FeatureLevel, FsError, InodeId, Reply, SessionId};
 
 use super::Meta;
 use crate::retry::across_merges;
@@ -14,14 +14,25 @@ impl Meta {
         self.connection().sessions.live().map(|session| session.id)
     }
 
-    fn live_session(&self) -> Result<SessionId, FsError> {
-        self.session().ok_or_else(|| FsError::stale("the session of this client has ended"))
-    }
-
     /// Asks the file's shard for a lock.
     #[doc(hidden)]
     pub async fn take_lock(&self, inode: InodeId, wanted: Lock) -> Result<LockReply, FsError> {
         self.calls.change(inode.slot(), Command::Lock { inode, change: LockChange::Take(wanted) }).await
+    }
+
+    /// Takes a file's locks over from this client's earlier session, and returns the new session.
+    /// `None` if they are lost.
+    #[doc(hidden)]
+    pub async fn reclaim_locks(&self, inode: InodeId, earlier: SessionId) -> Result<Option<SessionId>, FsError> {
+        if self.connection().router.level() < FeatureLevel::RECLAIMED_LOCKS {
+            return Ok(None);
+        }
+        match self.calls.change(inode.slot(), Command::Lock { inode, change: LockChange::Reclaim(earlier) }).await {
+            Ok(LockReply::Home { session, .. }) => Ok(Some(session)),
+            Ok(other) => Err(FsError::bug(format!("a reclaim of locks was answered with {other:?}"))),
+            Err(error) if error.kind == ErrorKind::Unavailable => Err(error),
+            Err(_) => Ok(None),
+        }
     }
 
     /// Releases locks, or hands a file's locks back to its shard.
@@ -53,7 +64,13 @@ impl Meta {
     /// Renews the session at an inode's shard. Fails as stale if the session has ended there.
     #[doc(hidden)]
     pub async fn renew_session(&self, inode: InodeId) -> Result<(), FsError> {
-        let session = self.live_session()?;
-        across_merges(|| self.calls.ask(inode.slot(), KeepAlive { shard: self.shard(inode), session })).await
+        let live = self.connection().sessions.live();
+        let live = live.ok_or_else(|| FsError::stale("the session of this client has ended"))?;
+        let renew = || self.calls.ask(inode.slot(), KeepAlive { shard: self.shard(inode), session: live.id });
+        across_merges(renew).await.inspect_err(|error| {
+            if error.kind == ErrorKind::Stale && live.has_joined(self.shard(inode)) {
+                live.end();
+            }
+        })
     }
 }

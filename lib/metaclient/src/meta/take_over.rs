@@ -11,7 +11,7 @@ use pando_types::request::{ApplyChange, KeepAlive, RequestMessage};
 use pando_types::{Envelope, ErrorKind, FsError, InodeId, ShardId};
 
 use super::Meta;
-use crate::calls::{Calls, outcome_of};
+use crate::calls::{Calls, outcome_of, protect_open_files};
 use crate::change_record::{ChangeOutcome, ChangeProgress, ChangeRecord, InheritedChange, SavedChange, SentChange};
 use crate::connection::{ClusterConnection, ROOT_SLOT, UnfinishedChange};
 use crate::mount_state::MountState;
@@ -107,7 +107,7 @@ impl Meta {
             for shard in session.joined_shards() {
                 recall_loop::start(connection, session, shard);
             }
-            keep_alive::start(connection, session.clone());
+            keep_alive::start(connection, session.clone(), protect_open_files);
         }
         let unfinished = std::mem::take(&mut *connection.unfinished_changes.lock());
         join_all(unfinished.into_iter().map(|change| self.finish_change(change))).await

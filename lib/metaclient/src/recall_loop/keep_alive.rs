@@ -6,7 +6,7 @@
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use pando_rpc::time_scale::session_ttl;
 use pando_tasks::{Worker, WorkerKind};
 use pando_types::request::KeepAlive;
@@ -22,18 +22,25 @@ fn interval() -> Duration {
     session_ttl() / 3
 }
 
+/// What a client does when it has noticed the end of its session.
+type AfterEnd = fn(Arc<ClusterConnection>) -> BoxFuture<'static, ()>;
+
 /// Renews the session periodically, until it ends or the connection is dropped.
-pub(crate) fn start(connection: &Arc<ClusterConnection>, session: Arc<ClientSession>) {
-    connection.workers.start(WorkerKind::KeepAlive, |worker| run(worker, Arc::downgrade(connection), session));
+pub(crate) fn start(connection: &Arc<ClusterConnection>, session: Arc<ClientSession>, after_end: AfterEnd) {
+    let weak = Arc::downgrade(connection);
+    connection.workers.start(WorkerKind::KeepAlive, |worker| run(worker, weak, session, after_end));
 }
 
-async fn run(worker: Worker, connection: Weak<ClusterConnection>, session: Arc<ClientSession>) {
+async fn run(worker: Worker, connection: Weak<ClusterConnection>, session: Arc<ClientSession>, after_end: AfterEnd) {
     let mut last_round = Instant::now();
     loop {
         // A shard that is down takes the whole interval, which must not delay the others.
         let pause = tokio::time::sleep(interval().saturating_sub(last_round.elapsed()));
         let is_retry = worker.wait_eagerly(pause).await.is_none();
-        let Some(connection) = connection.upgrade().filter(|_| !session.has_ended()) else { return };
+        let Some(connection) = connection.upgrade() else { return };
+        if session.has_ended() {
+            return after_end(connection).await;
+        }
         if !is_retry {
             last_round = Instant::now();
             declare::find_idle_slots(&connection);

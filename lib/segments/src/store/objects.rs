@@ -79,6 +79,8 @@ pub(crate) struct Objects {
     pub(super) identity_seen: Arc<OnceLock<()>>,
     /// See [`crate::Store::slow_progress`].
     pub(super) slow_progress: Arc<AtomicU64>,
+    /// See [`crate::Store::failed_tries`].
+    pub(super) failed_tries: Arc<AtomicU64>,
     /// Set if the store is a directory.
     pub(crate) directory: Option<PathBuf>,
     /// The store's address, for messages.
@@ -114,6 +116,7 @@ impl Objects {
             is_far: directory.is_none(),
             store,
             bucket: None,
+            failed_tries: Arc::default(),
             expected_identity: None,
             has_worked: false,
             identity_seen: Arc::default(),
@@ -341,6 +344,9 @@ impl Objects {
                 Ok(value) => return Ok(value),
                 Err(failure) => failure,
             };
+            if !matches!(failure, RequestFailure::Missing | RequestFailure::Short) {
+                self.failed_tries.fetch_add(1, Ordering::Relaxed);
+            }
             match (&failure, credentials) {
                 (RequestFailure::Other(SegmentError::Credentials { .. }), Some(credentials)) if !is_renewed => {
                     let renewed = wait_for_keys(Box::pin(credentials.renew(try_began))).await;

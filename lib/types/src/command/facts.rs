@@ -170,7 +170,7 @@ impl Command {
             SkipSessions { .. } | Declare { .. } | Thaw { .. } => bookkeeping(Leader).since(3),
             LinkSlots { links, .. } => bookkeeping(Leader).plus_numbers(links.len()).since(3),
             Freeze { .. } => bookkeeping(AnyLeader).since(3),
-            CloseSession { .. } | ExpireSession { .. } | SweepSessions { .. } => session_end(self),
+            CloseSession { .. } | ExpireSession { .. } | SweepSessions { .. } | NoteSilence(_) => session_end(self),
             Cancel { home } | ResumeDelegation { directory: home } => bookkeeping(Client).at(*home).since(4),
             Reclaim { inodes } => orphans(Leader, inodes),
             ForgetSegments { .. } | Unlog { .. } | AbandonSegments { .. } | LoseSegments { .. } => segment_list(self),
@@ -217,7 +217,7 @@ impl Command {
             | RecordUses { .. } | IndexUses { .. } | ExpireSession { .. } | Cancel { .. }
             | Damage { .. } | ResumeDelegation { .. } | AbandonSegments { .. } | LoseSegments { .. }
             | Annotate { .. } | SkipSessions { .. } | CommitLogged(..) | Unlog { .. } | Declare { .. }
-            | CommitGuarded(..)
+            | CommitGuarded(..) | NoteSilence(_)
             | EndGeneration | Freeze { .. } | Thaw { .. } | SweepSessions { .. } | LinkSlots { .. }
             | Unfragment { .. } | CreateSnapshotAtHome { .. } | DeleteSnapshotAtHome { .. } | AmendSnapshots(_) => {}
             // Its sender has sorted the names into fragments.
@@ -415,6 +415,7 @@ fn file_lock(inode: InodeId, change: &LockChange) -> CommandFacts<'_> {
         LockChange::Take(_) | LockChange::Release(_) => (1, FeatureLevel::FIRST),
         LockChange::HandBack(locks) => (locks.len(), FeatureLevel::FIRST),
         LockChange::TakeAtShard(_) | LockChange::Share(_) => (1, FeatureLevel::LOCK_QUEUES),
+        LockChange::Reclaim(_) => (1, FeatureLevel::RECLAIMED_LOCKS),
     };
     CommandFacts { repeatable: true, level, ..bookkeeping(SentBy::Client).at(inode) }
         .plus_numbers(5 * locks)
@@ -458,6 +459,7 @@ fn session_end(command: &Command) -> CommandFacts<'_> {
         Command::CloseSession { session } => bookkeeping(SentBy::LeaderFor(*session)),
         Command::ExpireSession { .. } => bookkeeping(SentBy::Leader).since(4),
         Command::SweepSessions { sessions, .. } => bookkeeping(SentBy::Leader).plus_numbers(sessions.len()).since(3),
+        Command::NoteSilence(silent) => bookkeeping(SentBy::Leader).plus_numbers(2 * silent.len()).since(4),
         _ => unreachable!("the command ends no session"),
     }
 }

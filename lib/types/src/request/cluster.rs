@@ -61,6 +61,7 @@ request_group! {
         TakePrivateBlock => Vec<(SlotId, SlotId)>,
         ReserveShards => Option<u64>,
         ReadMountOverview => MountOverview,
+        ForgetSilentClients => (),
     }
 }
 
@@ -79,6 +80,12 @@ pub struct CompareReplicas {
 /// Collects a shard's orphans and dead segments. Shard 0 also collects all leaked segments.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CollectGarbage {
+    pub shard: ShardId,
+}
+
+/// Declares the clients of a shard's expired sessions dead, so that their data becomes garbage.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ForgetSilentClients {
     pub shard: ShardId,
 }
 

@@ -231,6 +231,9 @@ pub struct Listener {
     pub dropped: u64,
     /// Whether the client wants leases.
     pub keeps: bool,
+    /// Whether the client waits through outages, and so needs its open files after its session.
+    #[serde(with = "Since::<4>")]
+    pub waits: bool,
 }
 
 /// The leases, delegations and file locks that a shard's leader recalls from a client.

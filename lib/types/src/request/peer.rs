@@ -12,8 +12,8 @@ use super::bandwidth::ReportCommitted;
 use super::copies::{ConfirmReads, ConfirmedReads};
 use super::damage::{AuditExtents, AuditSegments, AuditedSegments, FindDamaged, MarkAncestors};
 use super::placement::{
-    AnnounceMap, CheckClients, ConfirmFrozen, EndEpoch, PastPlace, ReadOverdue, ReadShardSizes, ReadSlotLinks,
-    SplitGoal, TracePast,
+    AnnounceMap, CheckClients, CheckFitness, ConfirmFrozen, EndEpoch, PastPlace, ReadOverdue, ReadShardSizes,
+    ReadSlotLinks, SplitGoal, TracePast,
 };
 use super::{
     AskAllowance, ChangeAllowance, FinishMove, FreeUnused, LocateDirectory, PrepareMove, ReadTallies, SettleMoves,
@@ -85,6 +85,7 @@ request_group! {
         MarkAncestors => InodeId,
         AuditSegments => AuditedSegments,
         AuditExtents => Option<AuditExtents>,
+        CheckFitness => bool,
     }
 }
 

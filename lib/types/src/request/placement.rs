@@ -65,6 +65,17 @@ pub struct CheckClients;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadShardSizes;
 
+/// Asks a node whether it is fit to lead shards.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CheckFitness {
+    /// The disk of its log does not hang.
+    Disk,
+    /// Also, it does not know that it has lost the object store.
+    KnownFaults,
+    /// Also, it tries the store now.
+    Store,
+}
+
 /// What the two parts of a split should share.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum SplitGoal {

@@ -171,11 +171,8 @@ impl KernelRequest {
     /// Writes without waiting. `None` means that nothing was written and that the front end must
     /// call [`Self::write`].
     pub fn try_write(&self, args: WriteArgs, data: &[u8]) -> Option<Result<u32, FsError>> {
-        if self.is_repeated() || self.is_synchronous || args.from_page {
+        if self.is_repeated() || self.is_synchronous || args.from_page || self.is_foreign_database(args.inode) {
             return None;
-        }
-        if let Err(error) = self.check_sole_writer(args.inode) {
-            return Some(Err(error));
         }
         if self.may_clear_setgid(args) && self.loses_setgid(args.inode) || self.write_exposes_padding(args, data.len())
         {
@@ -201,7 +198,7 @@ impl KernelRequest {
         data: &[u8],
         cancelled: impl Future<Output = ()>,
     ) -> Result<u32, FsError> {
-        self.check_sole_writer(args.inode)?;
+        self.check_sole_writer(args.inode).await?;
         let result = if args.from_page {
             self.write_pages(args, data).await
         } else {

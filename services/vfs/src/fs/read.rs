@@ -53,7 +53,7 @@ impl KernelRequest {
             let bytes = self.client.read_pages(HandleId(handle), offset, length).await?;
             self.drop_unwanted(self.client.evict_pages());
             self.drop_unwanted(Vec::from_iter(self.client.scattered_pages(inode)));
-            self.check_unchanged_database(inode, HandleId(handle))?;
+            self.check_unchanged_database(inode, HandleId(handle)).await?;
             if bytes.len() == length {
                 return Ok(bytes);
             }

@@ -209,15 +209,26 @@ impl KernelRequest {
         (is_second || locks.has_lost(database.lock_file)).then_some(database)
     }
 
+    /// After an outage, only the shard knows whether another mount has opened the database.
+    async fn reclaim_database(&self, data_file: InodeId) -> Result<Option<OpenDatabase>, FsError> {
+        let Some(database) = self.foreign_database(data_file) else { return Ok(None) };
+        Box::pin(self.client.locks().reclaim(database.lock_file)).await?;
+        Ok(self.foreign_database(data_file))
+    }
+
+    pub(super) fn is_foreign_database(&self, inode: InodeId) -> bool {
+        self.foreign_database(inode).is_some()
+    }
+
     /// EIO for a write to such a database.
-    pub(super) fn check_sole_writer(&self, inode: InodeId) -> Result<(), FsError> {
-        self.foreign_database(inode).map_or(Ok(()), |database| Err(self.refuse_lmdb(database)))
+    pub(super) async fn check_sole_writer(&self, inode: InodeId) -> Result<(), FsError> {
+        self.reclaim_database(inode).await?.map_or(Ok(()), |database| Err(self.refuse_lmdb(database)))
     }
 
     /// After a read: EIO if such a database has changed. Its writer does not see this mount's
     /// readers, and reuses their pages.
-    pub(super) fn check_unchanged_database(&self, inode: InodeId, handle: HandleId) -> Result<(), FsError> {
-        match self.foreign_database(inode) {
+    pub(super) async fn check_unchanged_database(&self, inode: InodeId, handle: HandleId) -> Result<(), FsError> {
+        match self.reclaim_database(inode).await? {
             Some(database) if self.client.handle_attr(handle)?.version != database.version => {
                 Err(self.refuse_lmdb(database))
             }

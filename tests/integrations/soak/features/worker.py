@@ -188,7 +188,7 @@ class FeatureWorker:
 
     def _collect(self, live_bytes: int) -> None:
         def attempt() -> None:
-            self.driver.ask("gc", *self._deployment.meta)
+            self.driver.ask("gc", "--include-silent-mounts", *self._deployment.meta)
             oracle.expect_small_store(self._deployment.objects, live_bytes)
 
         self.driver.wait("`pando gc` to free the store", attempt)
@@ -198,7 +198,7 @@ class FeatureWorker:
         if not report["clean"]:
             raise HarnessError(f"fsck: {report}")
         if report["inodes"] != 1:
-            self.driver.ask("gc", *self._deployment.meta)
+            self.driver.ask("gc", "--include-silent-mounts", *self._deployment.meta)
         expect(report["inodes"] == 1, f"fsck counts {report['inodes']} inodes")
 
     def _check_quotas(self) -> None:
