@@ -74,7 +74,7 @@ impl InheritedMount {
         state: File,
         restarts: MountRestarts,
     ) -> io::Result<InheritedMount> {
-        let state = MountState::open(state)?;
+        let state = MountState::open_after_crashes(state, restarts.crashes)?;
         notifier::drop_attributes(&device, KERNEL_ROOT);
         let shared_device = Arc::new(device.try_clone()?);
         let mut dropping = Vec::new();

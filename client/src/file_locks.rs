@@ -286,14 +286,13 @@ impl Locks {
         locks
     }
 
-    /// Takes the locks of a predecessor, unless its session has ended. Returns all that it had.
+    /// Takes the locks of a predecessor, and returns them.
     pub(crate) fn inherit(self: &Arc<Self>) -> Result<Vec<SavedLocks>, FsError> {
         let mut inherited = Vec::new();
         for (saved, record) in self.meta.mount_state().inherit::<SavedLocks>()? {
             inherited.push(saved.clone());
             let SavedLocks { inode, session, home, locks } = saved;
-            let home = home && self.meta.continues_session();
-            if !home && locks.is_empty() {
+            if locks.is_empty() && !(home && self.meta.continues_session()) {
                 continue;
             }
             let mut table = LockTable::default();
@@ -301,9 +300,6 @@ impl Locks {
                 table.take(lock);
             }
             *self.file(inode).state.lock() = FileLockState { table, session, home, record, ..FileLockState::default() };
-            if !self.meta.continues_session() {
-                self.file(inode).state.lock().lose();
-            }
             if home {
                 self.watch_shard(self.meta.shard(inode), None);
             }
@@ -318,7 +314,10 @@ impl Locks {
     /// Binds the open files of a predecessor to the sessions of their locks.
     pub(crate) fn fence_files(&self, inherited: &[SavedLocks]) {
         for saved in inherited {
-            if let Some(session) = saved.session {
+            let file = self.files.get(&saved.inode).map(|file| file.clone());
+            let state = file.as_ref().map(|file| file.state.lock());
+            // The locks may have been reclaimed meanwhile.
+            if let Some(session) = state.as_ref().and_then(|state| state.session).or(saved.session) {
                 self.open_files.fence(saved.inode, session, has_exclusive(&saved.locks));
             }
         }

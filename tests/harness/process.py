@@ -16,6 +16,8 @@ from .waiting import WAIT_SECONDS, HarnessError, expect, retry, wait_until
 # What every release prints when it serves: a sentence, or with `--json` its first object.
 READY_LINE = re.compile(r"^(.*is ready at.*|\{.*\})\n", re.MULTILINE)
 OUTPUT_CHARACTERS_SHOWN = 2000
+# A mount's write buffers begin here in its state.
+RECORDS_BYTES = 2 << 30
 
 
 def cpu_seconds(pid: int) -> float:
@@ -182,6 +184,14 @@ class Mount(Process):
         worker = self.serving_pid
         os.kill(worker, signal.SIGKILL)
         self.wait_for_successor(worker)
+
+    def crash_and_lose_buffers(self) -> None:
+        """The same, as if so many successors had died that the mount has dropped its buffers."""
+        self.pause()
+        for descriptor in Path(f"/proc/{self.serving_pid}/fd").iterdir():
+            if "pando-state" in os.readlink(descriptor):
+                os.truncate(descriptor, RECORDS_BYTES)
+        self.crash()
 
     def wait_for_successor(self, worker: int) -> None:
         def serves() -> bool:

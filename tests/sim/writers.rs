@@ -3,6 +3,7 @@
 //! Each kind of program has its own file here, with its oracle. Not here: FUSE.
 
 mod checkpoints;
+mod crashed_files;
 mod cut_off;
 mod faults;
 mod file;
@@ -56,8 +57,9 @@ fn scenario(name: &str) -> Scenario {
             Scenario { faults: vec![Fault::BrokenLink], rounds: 3, needs_three_nodes: true, ..scenario("pauses") }
         }
         "slow_disks" => Scenario { faults: vec![Fault::SlowDisk], rounds: 2, ..scenario("broken_links") },
-        "cut_off_files" => scenario("pauses"),
-        "crashed_logs" => {
+        "cut_off_files" | "first_write" => scenario("pauses"),
+        "crashed_buffers" => Scenario { waits: true, mostly_stages: true, ..outages },
+        "crashed_logs" | "crashed_files" => {
             let crashes = [Fault::Crash, Fault::Crash, Fault::Crash, Fault::LateSuccessor, Fault::ReplacementInMemory];
             Scenario { faults: [&crashes, &crashes, Fault::OUTAGES].concat(), rounds: 12, ..scenario("pauses") }
         }
@@ -92,6 +94,14 @@ pub async fn run_scenario(name: &str, world: Arc<World>) {
             return run_under_faults(&job, pauses::Ranks::default().train(&job)).await;
         }
         "crashed_logs" => return run_under_faults(&job, pauses::keep_logs(&job, pauses::open_logs(&job).await)).await,
+        "crashed_files" => {
+            let files = crashed_files::open_files(&job).await;
+            run_under_faults(&job, crashed_files::edit_files(&job, files)).await;
+            job.unmount().await;
+            return job.check_nothing_leaks().await;
+        }
+        "crashed_buffers" => return crashed_files::crash_each_machine(&job).await,
+        "first_write" => return cut_off::write_first_in_a_cut(&job).await,
         "cut_off_files" => return cut_off::keep_files(&job).await,
         "ordered" => return ordered_calls::run_without_faults(&job).await,
         "ordered_with_faults" => {
@@ -343,4 +353,19 @@ fn calls_go_on_while_the_disk_of_a_leader_hangs() {
 #[test]
 fn mount_that_was_cut_off_keeps_its_uploads_and_its_unlinked_files() {
     run_seeds("writers/cut_off_files", 3);
+}
+
+#[test]
+fn files_lose_no_write_in_crashes_of_their_mounts() {
+    run_seeds("writers/crashed_files", 4);
+}
+
+#[test]
+fn full_buffers_and_closed_files_survive_a_crash() {
+    run_seeds("writers/crashed_buffers", 2);
+}
+
+#[test]
+fn first_write_of_a_mount_that_is_cut_off_waits_and_is_kept() {
+    run_seeds("writers/first_write", 2);
 }

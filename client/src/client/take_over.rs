@@ -30,7 +30,7 @@ impl Client {
         !self.shared.store.is_unchecked()
     }
 
-    /// Whether the predecessor's session, and with it its locks, still existed.
+    /// Whether the predecessor's session still existed.
     pub fn continues_session(&self) -> bool {
         self.meta().continues_session()
     }
@@ -61,9 +61,15 @@ impl Client {
             }
             files.reopen(inherited_files).await?;
             self.shared.locks.fence_files(&locks);
+            self.shared.locks.reclaim_inherited(&locks).await?;
             redelivery.give_back().await;
             Ok(requests)
         })
+    }
+
+    /// Makes each call on an inherited handle fail with EIO.
+    pub fn break_handle(&self, handle: HandleId) {
+        self.shared.files.break_open_handle(handle);
     }
 
     /// Uploads the bytes that are written so far, so that [`Client::hand_over`] has little to do.
@@ -78,7 +84,7 @@ impl Client {
         Box::pin(self.shared.files.hand_over())
     }
 
-    /// Copies all written bytes into the mount's state, and runs `end` while no file can change.
+    /// Runs `end` while the mount's state has all written bytes, and no file can change.
     /// It needs neither the servers nor the store. `end` must end the process.
     pub fn hand_over_in_memory<T>(&self, end: impl FnOnce() -> T) -> Result<T, FsError> {
         self.shared.files.hand_over_in_memory(end)

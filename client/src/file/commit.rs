@@ -329,7 +329,7 @@ impl Files {
 
     /// Drops the changes of a closed file if another client has changed it since.
     pub(super) fn check_not_overtaken(&self, file: &OpenFile) -> Result<(), FsError> {
-        if !self.async_close || !file.query(|state| state.is_overtaken()) {
+        if !file.query(|state| state.is_overtaken()) {
             return Ok(());
         }
         if self.metadata.delegated_attr(file.inode).is_some() {

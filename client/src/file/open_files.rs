@@ -12,7 +12,7 @@ use ahash::RandomState;
 use dashmap::{DashMap, DashSet};
 use futures::future::BoxFuture;
 use pando_metaclient::clock::now;
-use pando_metaclient::mount_state::{MountState, StateRecord};
+use pando_metaclient::mount_state::{MountState, StateRecord, WriteBuffers};
 use pando_tasks::WorkerGroup;
 use pando_types::{Attr, Errno, FileKind, FileRange, FsError, InodeId, SessionId};
 use parking_lot::{Mutex, MutexGuard};
@@ -112,8 +112,7 @@ pub(crate) struct Files {
     pub(super) has_unclaimed: AtomicBool,
     /// Each task that claims changes has a receiver.
     pub(super) running_claims: watch::Sender<()>,
-    /// The size of all files' journals.
-    pub(super) journal_bytes: Arc<AtomicU64>,
+    pub(super) write_buffers: WriteBuffers,
     /// The last append that a predecessor has accepted through each handle.
     pub(super) earlier_appends: DashMap<HandleId, (AcceptedAppend, StateRecord)>,
     /// See [`crate::Client::wait_for_write_leases`].
@@ -151,7 +150,7 @@ impl Files {
                 let (file, _) = self.table.file(inode, || self.new_file(page.attr.clone(), false));
                 file.insert_first_page(page);
                 self.take_opening_lease(&file, &opening);
-                if self.async_close && file.query(|state| state.may_be_overtaken()) {
+                if file.query(|state| state.may_be_overtaken()) {
                     // The reader must not begin with bytes that are about to be dropped.
                     let _commit_lock = file.committing.lock().await;
                     self.check_not_overtaken(&file).ok();
@@ -202,13 +201,20 @@ impl Files {
     }
 
     pub(super) fn new_file(&self, attr: Attr, new: bool) -> OpenFile {
-        let inode = attr.inode;
+        self.file_of(attr.inode, self.new_state(attr, new))
+    }
+
+    pub(super) fn new_state(&self, attr: Attr, new: bool) -> FileState {
         let mut state = FileState::new(attr, new, &self.budget);
+        state.use_buffers(self.write_buffers.clone());
         if self.segments.store.is_far() {
             state.large_blocks_from = FAR_SMALL_BLOCKS_UNTIL;
         }
+        state
+    }
+
+    pub(super) fn file_of(&self, inode: InodeId, state: FileState) -> OpenFile {
         OpenFile::new(inode, state, self.uncommitted.clone(), self.mount_state.clone(), self.losses.clone())
-            .with_journal(&self.journal_bytes)
     }
 
     async fn empty(self: &Arc<Self>, file: &Arc<OpenFile>, kill_privileges: bool) -> Result<(), FsError> {

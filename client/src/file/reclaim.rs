@@ -8,7 +8,7 @@
 //! - The budget never shrinks below the size that reads and writes need to make progress.
 
 use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use pando_tasks::Worker;
 
@@ -23,6 +23,9 @@ const STEP_BYTES: u64 = 4 << 20;
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause before the next attempt when no memory could be freed.
 const SHORTAGE_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The idle write buffers that may stay beyond the budget, for the writers that wait for it.
+const SPARE_BYTES_MAX: u64 = 16 << 20;
 
 /// Adjusts the budget to the memory pressure on the host. `bytes` is the budget without pressure.
 pub(super) async fn follow_pressure(worker: Worker, files: Weak<Files>, bytes: u64, sample_log: Option<SampleLog>) {
@@ -49,11 +52,15 @@ pub(super) async fn follow_pressure(worker: Worker, files: Weak<Files>, bytes: u
 /// Frees memory whenever the budget is short.
 pub(super) async fn run(worker: Worker, files: Weak<Files>) {
     let Some(budget) = files.upgrade().map(|f| f.budget.clone()) else { return };
+    let mut last_release = Instant::now();
+    let mut interval = IDLE_INTERVAL;
     loop {
         if !budget.is_short() {
-            worker.wait(tokio::time::timeout(IDLE_INTERVAL, budget.pressure.notified())).await;
+            worker.wait(tokio::time::timeout(interval, budget.pressure.notified())).await;
         }
         let Some(files) = files.upgrade() else { return };
+        files.release_idle_buffers(&mut last_release).await;
+        interval = if files.write_buffers.idle_bytes() > SPARE_BYTES_MAX { SHORTAGE_INTERVAL } else { IDLE_INTERVAL };
         // A shortage is no failure: writers that are faster than the store always have one.
         let must_wait = worker.infallible_round(async { budget.is_short() && !files.free_memory() }).await;
         if must_wait {
@@ -68,6 +75,20 @@ impl Files {
     pub(super) fn floor_bytes(&self, bytes: u64) -> u64 {
         let staging = self.segments.staging.as_ref().map_or(0, |staging| staging.memory_bytes());
         bytes.min(BUFFER_BYTES_MIN + staging)
+    }
+
+    /// Releases the idle write buffers that pass the budget, and those that were long unused.
+    async fn release_idle_buffers(&self, last_release: &mut Instant) {
+        let free = self.budget.limit().saturating_sub(self.budget.usage().0);
+        let mut bytes = self.write_buffers.idle_bytes().saturating_sub(free + SPARE_BYTES_MAX);
+        if last_release.elapsed() >= IDLE_INTERVAL {
+            *last_release = Instant::now();
+            bytes = bytes.max(self.write_buffers.take_unneeded_bytes());
+        }
+        for _ in 0..bytes.div_ceil(STEP_BYTES) {
+            self.write_buffers.release(STEP_BYTES.min(bytes));
+            tokio::task::yield_now().await;
+        }
     }
 
     /// Evicts cached chunks, or else starts to upload dirty pages. Returns false if it did neither.

@@ -5,8 +5,8 @@
 //!
 //! Invariants:
 //! - A file that only this client uses gets its lease with the request that opens or creates it.
-//! - In an outage a mount waits for the lease of a shared or mapped file. Other writes go on
-//!   without one, and their commit's guard decides.
+//! - In an outage a mount waits for a lease, unless it appends or was the only writer of a file
+//!   that is not mapped. Such writes go on without one, and their commit's guard decides.
 
 pub(super) mod recalls;
 
@@ -193,7 +193,7 @@ impl Files {
         let answer = tokio::select! {
             biased;
             answer = self.ask_for_lease(file, intent) => answer,
-            () = self.wait_for_silence(file) => Err(FsError::unavailable("the file's shard does not answer")),
+            () = self.wait_for_silence(file, is_append) => Err(FsError::unavailable("the file's shard does not answer")),
         };
         match answer {
             Ok(FileAccess { attr, grant: Some(grant), .. }) if !grant.is_uninterrupted => {
@@ -255,10 +255,15 @@ impl Files {
     }
 
     /// Completes when a write should go on without its shard.
-    async fn wait_for_silence(&self, file: &OpenFile) {
+    async fn wait_for_silence(&self, file: &OpenFile, is_append: bool) {
+        let may_go_on = |state: &FileState| {
+            // Another client may have written without a history, which would refuse the commit.
+            let is_safe = is_append || state.was_sole_writer();
+            !state.may_have_other_writers() && (is_safe || !self.workers.supervisor().waits().has_no_limit())
+        };
         loop {
             tokio::time::sleep(SILENT_SHARD_WAIT).await;
-            if !file.query(FileState::may_have_other_writers) && !self.metadata.is_confirmed(file.inode) {
+            if file.query(may_go_on) && !self.metadata.is_confirmed(file.inode) {
                 return;
             }
         }

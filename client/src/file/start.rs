@@ -107,7 +107,7 @@ impl Files {
             orphans: ClosedOrphans::default(),
             projects: ProjectAccounts::default(),
             uncommitted: Arc::default(),
-            journal_bytes: Arc::default(),
+            write_buffers: buffers.state.write_buffers(),
             earlier_appends: DashMap::new(),
             overdue: DashMap::new(),
             grants: Default::default(),

@@ -13,13 +13,13 @@
 //! until it is truncated to zero.
 
 pub(super) mod appended;
+pub(super) mod buffered;
 pub(super) mod commit;
 mod content;
 pub(super) mod dirty;
 mod early_close;
 mod failures;
 mod fence;
-pub(super) mod journal;
 mod lease;
 mod lost;
 mod mapped;
@@ -36,7 +36,6 @@ pub(super) mod uncommitted;
 use std::sync::Arc;
 use std::time::Instant;
 
-use bytes::Bytes;
 use pando_types::command::AttrChange;
 use pando_types::limits::{BLOCK_BYTES_SMALL, SMALL_BLOCKS_UNTIL};
 use pando_types::request::Content;
@@ -49,7 +48,7 @@ use crate::file::state::dirty::{DirtyMap, PAGE_BYTES, block_of};
 use crate::file::state::page_bases::{MappedPages, PageBase};
 use crate::file::state::pending::PendingChange;
 use crate::file::state::phase::{
-    ActiveCommit, Failures, Fencing, Journal, JournalData, Setback, UnfinishedAppend, WriteLease,
+    AcceptedAppend, ActiveCommit, Failures, Fencing, Setback, UnfinishedAppend, WriteLease,
 };
 use crate::file::state::sealed::{BlockPiece, SealedBlock, SealedMap};
 use crate::memory::budget::{Budget, MemoryGrant};
@@ -99,7 +98,7 @@ pub(crate) struct FileState {
     is_abandoned: bool,
     fencing: Fencing,
     lease: WriteLease,
-    journal: Journal,
+    last_append: Option<AcceptedAppend>,
     /// `None` until the kernel has got a page that a program can change.
     mapped: Option<Box<MappedPages>>,
     /// A handle could be mapped for writing.
@@ -143,7 +142,7 @@ impl FileState {
             is_abandoned: false,
             fencing: Fencing::default(),
             lease: WriteLease::default(),
-            journal: Journal::default(),
+            last_append: None,
             mapped: None,
             is_mappable: false,
             writers: 0,
@@ -301,8 +300,7 @@ impl FileState {
     ) {
         let end = offset + data.len() as u64;
         self.dirty.write(offset, data, grant);
-        let copy = || JournalData::Placed(offset, vec![Bytes::copy_from_slice(data)]);
-        self.change_with(|pending| pending.write(end, now, kill_privileges), data.len(), copy);
+        self.pending.write(end, now, kill_privileges);
         self.note_written(end, data);
         self.change_page_base(FileRange::between(offset, end), PageBase::Current);
         self.failures.is_current = false;
@@ -319,13 +317,13 @@ impl FileState {
             self.note_emptied();
         }
         if size == self.size() && self.touches_appended(size) {
-            return self.change(|pending| pending.write(0, now, kill_privileges));
+            return self.pending.write(0, now, kill_privileges);
         }
         self.dirty.remove(size, u64::MAX);
         self.sealed.remove(size, u64::MAX);
         // The old size is unknown while a commit has no answer.
         let old = if self.unanswered().is_some() { u64::MAX } else { self.size() };
-        self.change(|pending| pending.truncate(size, old, now, kill_privileges));
+        self.pending.truncate(size, old, now, kill_privileges);
     }
 
     /// After a truncation of a damaged file: tells the shard of it even if the size stays, because
@@ -333,7 +331,7 @@ impl FileState {
     pub(crate) fn cut_at_end(&mut self, now: Timestamp) {
         if !self.touches_appended(u64::MAX) {
             let size = self.size();
-            self.change(|pending| pending.truncate(size, u64::MAX, now, false));
+            self.pending.truncate(size, u64::MAX, now, false);
         }
     }
 
@@ -345,7 +343,7 @@ impl FileState {
         }
         self.dirty.remove(from, to);
         self.sealed.remove(from, to);
-        self.change(|pending| pending.punch(from, to, now, false));
+        self.pending.punch(from, to, now, false);
         self.change_page_base(FileRange::between(from, to), PageBase::Zeros);
         self.events.push(LossEvent::Replaced(from..to));
     }
@@ -353,13 +351,13 @@ impl FileState {
     /// Extends the file to `size` if it is shorter.
     pub(crate) fn grow(&mut self, size: u64, now: Timestamp) {
         if size > self.size() {
-            self.change(|pending| pending.write(size, now, false));
+            self.pending.write(size, now, false);
         }
     }
 
     /// Sets attributes.
     pub(crate) fn set(&mut self, change: &AttrChange, now: Timestamp) {
-        self.change(|pending| pending.set(change, now));
+        self.pending.set(change, now);
     }
 
     /// The source of the byte at `at`, and the offset where that source ends (at most `end`). `at`

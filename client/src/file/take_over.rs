@@ -1,31 +1,33 @@
 //! Passes open files from one process of a mount to the next.
 //!
-//! Not here: what is saved of a file (`state/uncommitted.rs`).
+//! Not here: what is saved of a file (`file_record.rs`).
 //! Invariant: a handle that has lost changes never continues them, because it would leave a hole or
 //! mix old and new bytes. Only appending goes on, and its `fsync` and `close` report the loss.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use futures::future::try_join_all;
+use futures::future::{join_all, try_join_all};
 use futures::stream::{self, StreamExt, TryStreamExt};
 use pando_metaclient::mount_state::StateRecord;
+use pando_types::limits::PACKED_FILE_BYTES_MAX;
 use pando_types::{ErrorKind, FsError, InodeId, RangeSet, SegmentId};
 use serde::{Deserialize, Serialize};
 use tokio::sync::OwnedMutexGuard;
 
 use crate::file::Files;
 use crate::file::damage::REPORT_WAIT_MAX;
+use crate::file::file_record::{SavedChanges, SavedFencing, SavedPages, UncommittedFile};
 use crate::file::handle::{HandleId, OpenMode};
-use crate::file::journal_records::SavedEntry;
 use crate::file::losses::{Loss, LossEvent};
-use crate::file::open_file::{OpenFile, SavedFencing, SavedPages, UncommittedFile};
+use crate::file::open_file::OpenFile;
 use crate::file::open_handle::FileHandle;
+use crate::file::part_records::{InheritedParts, PartList, SavedPart};
 use crate::file::receipt::{CommitReceipt, FileFate};
 use crate::file::state::FileState;
-use crate::file::state::journal::Replay;
-use crate::file::state::phase::{AcceptedAppend, Fencing, JournalData, JournalHeader};
+use crate::file::state::buffered::{ChangesHeader, RestoreContext};
+use crate::file::state::phase::{AcceptedAppend, Fencing};
 use crate::file::state::sealed::BlockStatus;
 use crate::file::state::uncommitted::{SavedReceipt, UncommittedKind, UncommittedSummary};
 use crate::file::write::upload::UploadFailure;
@@ -33,8 +35,8 @@ use crate::segments::claims::SegmentClaim;
 
 /// The files that are opened again at once, well below a connection's limit of requests.
 const REOPENS_PARALLEL_MAX: usize = 128;
-/// The most data that is handed over in memory: half of a mount's state.
-const HANDED_BYTES_MAX: u64 = 1 << 30;
+/// All calls wait for the commits of closed files. After this long those count as damaged instead.
+const CLOSED_COMMITS_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// A handle that an earlier process has opened.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -60,11 +62,11 @@ struct InheritedFile {
     last_refused_handle: Option<HandleId>,
     fencing: Option<Fencing>,
     version_of_pages: Option<u64>,
-    /// Keeps a replayed journal from being committed before the shard has the file's name.
+    /// Keeps buffered changes from being committed before the shard has the file's name.
     commit_lock: Option<OwnedMutexGuard<()>>,
 }
 
-type SavedEntries = Vec<(SavedEntry, StateRecord)>;
+type SavedParts = Vec<(SavedPart, StateRecord)>;
 
 /// What the predecessor has left of all files.
 pub(crate) struct InheritedFiles {
@@ -120,39 +122,24 @@ impl Files {
         for (SavedFencing(inode, fencing), _) in self.mount_state.inherit()? {
             files.entry(inode).or_default().fencing = Some(fencing);
         }
-        let mut journals = self.inherit_journals()?;
+        for (append, record) in self.mount_state.inherit()? {
+            self.keep_append(append, record);
+        }
+        let mut parts: BTreeMap<InodeId, SavedParts> = BTreeMap::new();
+        for (saved, record) in self.mount_state.inherit::<SavedPart>()? {
+            parts.entry(saved.inode).or_default().push((saved, record));
+        }
         let mut commands = HashMap::new();
-        for (UncommittedFile { inode, summary, stored }, record) in self.mount_state.inherit()? {
-            let inherited = files.entry(inode).or_default();
-            inherited.last_refused_handle = summary.last_refused_handle;
-            if let Some(SavedReceipt { id, position, .. }) = summary.receipt() {
+        for (saved, record) in self.mount_state.inherit::<UncommittedFile>()? {
+            let inherited = files.entry(saved.inode).or_default();
+            if let Some(SavedReceipt { id, position, .. }) = saved.summary.receipt() {
                 let command = commands.entry(id.op).or_insert_with(|| self.metadata.inherit_commit(id));
                 inherited.receipt = Some(CommitReceipt { command: command.clone(), position });
             }
-            match (stored, summary.journal()) {
-                _ if inherited.handles.is_empty() => inherited.missing = Some(summary),
-                (Some(stored), _) => {
-                    let (file, _) = self.table.file(inode, || self.new_file(stored.attr.clone(), false));
-                    file.inherit(record, |state| {
-                        state.inherit(stored, &mut claims);
-                        self.continue_changes(inode, state, &summary);
-                    });
-                }
-                (None, Some(header)) => {
-                    let entries = self.entries_of(journals.remove(&inode).unwrap_or_default(), header);
-                    let (file, _) = self.table.file(inode, || self.new_file(header.attr(inode), false));
-                    inherited.commit_lock = Some(file.committing.clone().lock_owned().await);
-                    let context =
-                        Replay { receipt: inherited.receipt.take(), claims: &mut claims, budget: &self.budget };
-                    file.replay((summary, record), entries, context);
-                    file.with(|state| {
-                        inherited.fencing.take().into_iter().for_each(|fencing| state.inherit_fencing(fencing));
-                        self.continue_changes(inode, state, &summary);
-                    });
-                }
-                (None, None) => inherited.missing = Some(summary),
-            }
+            self.inherit_changes((saved, record), inherited, &mut parts, &mut claims).await;
         }
+        // The lists of this process would include them.
+        parts.into_values().flatten().for_each(|(_, record)| record.remove_at_once());
         for (SavedPages(inode, version), _) in self.mount_state.inherit()? {
             files.entry(inode).and_modify(|file| file.version_of_pages = Some(version));
         }
@@ -160,37 +147,85 @@ impl Files {
         Ok(InheritedFiles { files, claims })
     }
 
-    fn continue_changes(&self, inode: InodeId, state: &mut FileState, summary: &UncommittedSummary) {
+    async fn inherit_changes(
+        &self,
+        (UncommittedFile { inode, summary, changes }, record): (UncommittedFile, StateRecord),
+        inherited: &mut InheritedFile,
+        parts: &mut BTreeMap<InodeId, SavedParts>,
+        claims: &mut BTreeMap<SegmentId, SegmentClaim>,
+    ) {
+        inherited.last_refused_handle = summary.last_refused_handle;
+        match changes {
+            SavedChanges::Stored(stored) if !inherited.handles.is_empty() => {
+                let (file, _) = self.table.file(inode, || self.new_file(stored.attr.clone(), false));
+                file.inherit_stored(record, |state| {
+                    state.inherit(stored, claims);
+                    self.continue_changes(inode, state, &summary, inherited.fencing.take());
+                });
+            }
+            SavedChanges::Buffered(header, list) => {
+                if let Some(append) = header.last_append {
+                    self.keep_append(append, self.mount_state.add(|| append));
+                }
+                let context = RestoreContext {
+                    receipt: inherited.receipt.clone(),
+                    claims,
+                    budget: &self.budget,
+                    buffers: &self.write_buffers,
+                };
+                let parts = parts.remove(&inode).unwrap_or_default();
+                let Some((state, records)) = self.restore(inode, (header, list), parts, context) else {
+                    inherited.missing = Some(summary);
+                    return;
+                };
+                // Also a closed file stays open until its changes are committed.
+                self.table.enter(inode).await;
+                let (file, _) = self.table.file(inode, || self.file_of(inode, state));
+                inherited.commit_lock = Some(file.committing.clone().lock_owned().await);
+                inherited.receipt = None;
+                file.inherit_buffered(record, records);
+                file.with(|state| self.continue_changes(inode, state, &summary, inherited.fencing.take()));
+            }
+            SavedChanges::Stored(_) | SavedChanges::Missing => inherited.missing = Some(summary),
+        }
+    }
+
+    /// `None` if some of the bytes are gone.
+    fn restore(
+        &self,
+        inode: InodeId,
+        (header, list): (ChangesHeader, PartList),
+        saved: SavedParts,
+        context: RestoreContext<'_>,
+    ) -> Option<(FileState, InheritedParts)> {
+        let (parts, records) = list.select(saved)?;
+        let state = self.new_state(header.attr(inode), false).restore(header, parts, context)?;
+        for block in state.sealed_blocks().iter().filter(|block| block.status() == BlockStatus::Failed) {
+            let segment = block.location().expect("a spilled block has a segment").segment;
+            // If the disk lacks it, only a copy shows whether its upload has ended.
+            if !self.segments.staging.as_ref().is_some_and(|staging| staging.keep_spilled(segment)) {
+                block.mark_commit_sent();
+            }
+        }
+        Some((state, records))
+    }
+
+    fn continue_changes(
+        &self,
+        inode: InodeId,
+        state: &mut FileState,
+        summary: &UncommittedSummary,
+        fencing: Option<Fencing>,
+    ) {
+        if let Some(fencing) = fencing {
+            state.inherit_fencing(fencing);
+        }
         state.touch(Instant::now());
         state.directory = summary.directory;
         // An unreported loss may concern these changes.
         if let Some((_, error)) = self.losses.unreported(inode).zip(self.losses.error_of(inode)) {
             state.record_ranges(RangeSet::default(), error);
         }
-    }
-
-    fn inherit_journals(&self) -> Result<HashMap<InodeId, SavedEntries>, FsError> {
-        for (append, record) in self.mount_state.inherit()? {
-            self.keep_append(append, record);
-        }
-        let mut journals: HashMap<InodeId, SavedEntries> = HashMap::new();
-        for (saved, record) in self.mount_state.inherit::<SavedEntry>()? {
-            journals.entry(saved.inode).or_default().push((saved, record));
-        }
-        Ok(journals)
-    }
-
-    /// Leaves out the entries that the crash has hit before their step was saved, or after it.
-    fn entries_of(&self, mut entries: SavedEntries, header: JournalHeader) -> SavedEntries {
-        for (_, record) in entries.extract_if(.., |(saved, _)| !(header.first..header.end).contains(&saved.number)) {
-            // The journal goes on, and uses such a number again.
-            record.remove_at_once();
-        }
-        entries.sort_unstable_by_key(|(saved, _)| saved.number);
-        if let Some(&JournalData::Appended(_, Some(append))) = entries.last().map(|(saved, _)| &saved.entry.data) {
-            self.keep_append(append, self.mount_state.add(|| append));
-        }
-        entries
     }
 
     fn keep_append(&self, append: AcceptedAppend, record: StateRecord) {
@@ -212,9 +247,9 @@ impl Files {
     ) -> Result<(), FsError> {
         let reopens = stream::iter(files).map(|(inode, file)| self.reopen_file(inode, file));
         reopens.buffer_unordered(REOPENS_PARALLEL_MAX).try_collect::<()>().await?;
-        for file in self.table.all() {
-            file.withdraw_stored_changes();
-            file.with(|state| state.restart_journal(0));
+        self.table.all().iter().for_each(|file| file.withdraw_stored_changes());
+        if let Some(staging) = &self.segments.staging {
+            staging.delete_left_spilled().await;
         }
         self.earlier_appends.retain(|handle, _| self.handles.contains_key(handle));
         drop(claims);
@@ -223,14 +258,38 @@ impl Files {
             self.start_claims(self.table.uncommitted());
         }
         // The writers' next calls return only after this, and others may publish their files then.
+        self.save_or_report_closed().await;
         tokio::time::timeout(REPORT_WAIT_MAX, self.report_losses()).await.ok();
         Ok(())
     }
 
-    async fn reopen_file(&self, inode: InodeId, mut inherited: InheritedFile) -> Result<(), FsError> {
-        if let Some((_, file)) = inherited.commit_lock.as_ref().zip(self.table.find(inode)) {
-            self.settle_commit(&file).await?;
+    async fn save_or_report_closed(self: &Arc<Self>) {
+        if tokio::time::timeout(CLOSED_COMMITS_TIME_MAX, self.commit_closed()).await.is_err() {
+            join_all(self.table.closing().iter().map(|file| self.report_before_error(file.inode, true))).await;
         }
+    }
+
+    async fn reopen_file(self: &Arc<Self>, inode: InodeId, mut inherited: InheritedFile) -> Result<(), FsError> {
+        let buffered = inherited.commit_lock.as_ref().and_then(|_| self.table.find(inode));
+        let Some(file) = buffered else { return self.reopen_handles(inode, inherited).await };
+        // First, so that the pages follow this client's own commit.
+        if let Some(version) = inherited.version_of_pages.take() {
+            file.with(|state| state.begin_mapping(version, &self.page_copies));
+        }
+        self.settle_commit(&file).await?;
+        let has_writer = inherited.handles.iter().any(|handle| handle.mode.write && inherited.can_continue(handle));
+        self.reopen_handles(inode, inherited).await?;
+        let mut blocks = file.query(FileState::sealed_blocks);
+        blocks.retain(|block| block.length > PACKED_FILE_BYTES_MAX as u64 || block.status() == BlockStatus::Failed);
+        self.store_blocks(&file, blocks);
+        if !file.is_clean() && (!has_writer || file.query(FileState::is_closed_early)) {
+            self.commit_after_close(&file, None);
+        }
+        self.leave(inode);
+        Ok(())
+    }
+
+    async fn reopen_handles(&self, inode: InodeId, mut inherited: InheritedFile) -> Result<(), FsError> {
         if let Some(receipt) = inherited.receipt.clone()
             && let FileFate::Applied(attr) = self.metadata.commit_fate(inode, receipt).await?
         {
@@ -254,7 +313,7 @@ impl Files {
             missing.directory = missing.directory.or(directory);
             self.record_missing(inode, missing);
         }
-        if inherited.handles.is_empty() {
+        if inherited.handles.is_empty() && inherited.commit_lock.is_none() {
             return Ok(());
         }
         let (file, _) = self.table.file(inode, || self.new_file(page.attr.clone(), false));
@@ -282,6 +341,14 @@ impl Files {
         self.leave(handle.inode);
     }
 
+    /// See [`crate::Client::break_handle`].
+    pub(crate) fn break_open_handle(&self, id: HandleId) {
+        let Some((_, handle)) = self.handles.remove(&id) else { return };
+        self.broken_handles.insert(id);
+        handle.file.with(|state| state.writers -= usize::from(handle.mode.write));
+        self.leave(handle.file.inode);
+    }
+
     fn record_missing(&self, inode: InodeId, missing: &UncommittedSummary) {
         tracing::error!(inode = inode.0, from = missing.from, "a file has lost its unsaved bytes in the crash");
         let loss = Loss::new(RangeSet::from_iter([(missing.from, missing.to)]), missing.directory);
@@ -299,16 +366,16 @@ impl Files {
     pub(crate) async fn hand_over(self: &Arc<Self>) -> Result<StoredFiles, FsError> {
         self.commit_closed().await?;
         let files = self.table.uncommitted().into_iter();
-        Ok(StoredFiles { _files: try_join_all(files.map(|file| self.hand_over_file(file))).await? })
+        let stored = StoredFiles { _files: try_join_all(files.map(|file| self.hand_over_file(file))).await? };
+        self.chunks.clear();
+        self.write_buffers.remove_if_unused();
+        Ok(stored)
     }
 
     /// See [`crate::Client::hand_over_in_memory`].
     pub(crate) fn hand_over_in_memory<T>(&self, end: impl FnOnce() -> T) -> Result<T, FsError> {
         let files = self.table.all();
-        if files.iter().map(|file| file.query(FileState::buffered_bytes)).sum::<u64>() > HANDED_BYTES_MAX {
-            return Err(FsError::unavailable("more than 1 GiB of written data waits for the object store"));
-        }
-        let frozen: Result<Vec<_>, _> = files.iter().map(|file| file.freeze_in_journal().ok_or(file.inode)).collect();
+        let frozen: Result<Vec<_>, _> = files.iter().map(|file| file.freeze().ok_or(file.inode)).collect();
         match frozen {
             Ok(_frozen) if self.mount_state.is_complete() => Ok(end()),
             Ok(_) => Err(FsError::unavailable("the mount's state was too large to be saved")),

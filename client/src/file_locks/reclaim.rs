@@ -6,10 +6,11 @@
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
+use futures::stream::{self, TryStreamExt};
 use pando_metaclient::BootInstant;
 use pando_types::{ErrorKind, FsError, InodeId, SessionId};
 
-use super::{FileLockState, LockedFile, Locks};
+use super::{FileLockState, HAND_BACK_MAX, LockedFile, Locks, SavedLocks};
 
 impl Locks {
     /// Afterwards the file's locks belong to the live session, or are lost.
@@ -17,6 +18,12 @@ impl Locks {
     pub async fn reclaim(&self, inode: InodeId) -> Result<(), FsError> {
         let Some(file) = self.files.get(&inode).map(|file| file.clone()) else { return Ok(()) };
         self.reclaim_file(&file).await
+    }
+
+    /// The same for all locks of a predecessor.
+    pub(crate) async fn reclaim_inherited(&self, inherited: &[SavedLocks]) -> Result<(), FsError> {
+        let inodes = stream::iter(Vec::from_iter(inherited.iter().map(|saved| Ok(saved.inode))));
+        inodes.try_for_each_concurrent(HAND_BACK_MAX, |inode| self.reclaim(inode)).await
     }
 
     pub(super) async fn reclaim_file(&self, file: &LockedFile) -> Result<(), FsError> {

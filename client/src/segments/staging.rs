@@ -156,6 +156,25 @@ impl StagingArea {
         self.write(id, object, false, SecondCopy::None).await
     }
 
+    /// Takes over a segment that the last worker has spilled. Returns false if it is not here.
+    pub(crate) fn keep_spilled(&self, id: SegmentId) -> bool {
+        let Some(&(_, bytes, _)) = self.disk.left_spilled.iter().find(|(left, ..)| *left == id) else { return false };
+        let segment =
+            DiskSegment { bytes, since: Instant::now(), is_staged: false, is_complete: false, copy: SecondCopy::None };
+        self.lock().insert(id, segment);
+        true
+    }
+
+    /// Deletes the last worker's spilled segments that no file needs.
+    pub(crate) async fn delete_left_spilled(&self) {
+        for (id, ..) in &self.disk.left_spilled {
+            if !self.lock().segments.contains_key(id) {
+                // The next start deletes what is left.
+                self.disk.store(false).delete(*id).await.ok();
+            }
+        }
+    }
+
     async fn write(&self, id: SegmentId, object: Vec<Bytes>, is_staged: bool, copy: SecondCopy) -> bool {
         // The local store would wait for its folder to return.
         if self.is_folder_gone() {

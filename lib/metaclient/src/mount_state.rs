@@ -2,13 +2,16 @@
 //!
 //! Each part of the client holds a [`StateRecord`] beside the value that it describes, and a
 //! successor inherits the records. See docs/internals/take-over.md. Not here: their layout in
-//! memory (`mount_state/arena.rs`), and their contents, which are beside their owners.
+//! memory (`mount_state/arena.rs`), their contents, which are beside their owners, and the written
+//! data that they name (`mount_state/buffers.rs`).
 //!
 //! Invariants:
 //! - One process at a time has the state open.
-//! - No record is removed before a take-over has finished, so a failed one can be repeated.
+//! - A record that a successor needs stays until its take-over ends, so that can be repeated.
 
 mod arena;
+mod buffers;
+mod cells;
 
 use std::cell::Cell;
 use std::collections::HashMap;
@@ -25,6 +28,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use arena::{Arena, CellOffset};
+pub use buffers::{CellHold, WriteBuffer, WriteBuffers};
+pub use cells::CellAddress;
 
 /// The version of all records.
 pub const VERSION: &FormatVersion = Format::MountState.only();
@@ -34,6 +39,8 @@ const STATE_BYTES_MAX: u64 = 2 << 30;
 const NUMBER_BITS: u32 = 40;
 /// Only the rare records of whole deliveries and hand-overs are larger.
 const BUFFER_BYTES_MAX: usize = 128 << 10;
+/// After this many crashes in a row of workers that never served, the buffers may be the cause.
+const FAILED_SUCCESSORS_MAX: u64 = 8;
 
 thread_local! {
     /// A create saves several records, and an allocation costs as much as encoding one.
@@ -76,7 +83,7 @@ pub enum StateKind {
     MappedPages = 30,
     OpenDatabase = 31,
     Servers = 32,
-    JournalEntry = 33,
+    UncommittedPart = 33,
 }
 
 /// The content of the records of one kind.
@@ -93,6 +100,7 @@ struct SharedState {
     /// The number of processes that had the state before this one.
     predecessors: u64,
     records: Mutex<RecordTable>,
+    buffers: WriteBuffers,
 }
 
 struct RecordTable {
@@ -111,19 +119,40 @@ impl MountState {
     /// The empty state of a new mount.
     pub fn create() -> io::Result<MountState> {
         let file = File::from(memfd_create("pando-state", MFdFlags::MFD_CLOEXEC)?);
-        let (file_bytes_max, _) = getrlimit(Resource::RLIMIT_FSIZE)?;
-        file.set_len(STATE_BYTES_MAX.min(file_bytes_max))?;
+        file.set_len(STATE_BYTES_MAX.min(file_bytes_max()?))?;
         MountState::open(file)
     }
 
     /// Opens the state of a process that has ended.
     pub fn open(file: File) -> io::Result<MountState> {
-        let mut arena = Arena::map(&file)?;
+        let mut arena = Arena::map(&file, STATE_BYTES_MAX)?;
         let inherited = arena.recover()?;
         let predecessors = arena.count_owner();
         let dropped = (predecessors > 0).then(Vec::new);
         let records = Mutex::new(RecordTable { arena, inherited, dropped });
-        Ok(MountState(Some(Arc::new(SharedState { file, predecessors, records }))))
+        // Under a lower limit, the records end before the buffers would begin.
+        let is_whole = file.metadata()?.len() >= STATE_BYTES_MAX;
+        let buffers = if is_whole {
+            WriteBuffers::open(file.try_clone()?, STATE_BYTES_MAX, file_bytes_max()?)?
+        } else {
+            WriteBuffers::default()
+        };
+        Ok(MountState(Some(Arc::new(SharedState { file, predecessors, records, buffers }))))
+    }
+
+    /// Like [`MountState::open`], after this many crashes in all. If successors keep dying, as for
+    /// lack of memory, the written data is given up so that the mount survives.
+    pub fn open_after_crashes(file: File, crashes: u64) -> io::Result<MountState> {
+        let failed = Arena::map(&file, STATE_BYTES_MAX)?.count_failed_successors(crashes);
+        if failed >= FAILED_SUCCESSORS_MAX && file.metadata()?.len() > STATE_BYTES_MAX {
+            tracing::error!("{failed} workers have crashed while taking over; the unsaved data in memory is dropped");
+            file.set_len(STATE_BYTES_MAX)?;
+        }
+        MountState::open(file)
+    }
+
+    pub fn write_buffers(&self) -> WriteBuffers {
+        self.0.as_ref().map(|shared| shared.buffers.clone()).unwrap_or_default()
     }
 
     /// The file to pass to a successor.
@@ -188,7 +217,13 @@ impl MountState {
         for cell in records.dropped.take().unwrap_or_default() {
             records.arena.free(cell);
         }
+        records.arena.note_serving();
+        shared.buffers.free_left();
     }
+}
+
+fn file_bytes_max() -> io::Result<u64> {
+    Ok(getrlimit(Resource::RLIMIT_FSIZE)?.0)
 }
 
 impl StateRecord {
@@ -248,6 +283,22 @@ mod tests {
         let contents = Vec::from_iter(next.inherit::<String>().unwrap().into_iter().map(|(content, _)| content));
         assert_eq!(contents, ["long".repeat(100)]);
         assert!(next.first_number() > state.first_number());
+    }
+
+    #[test]
+    fn buffers_are_given_up_only_after_many_successors_have_crashed_in_a_row() {
+        let state = MountState::create().unwrap();
+        let buffer = state.write_buffers().take(512);
+        let inherit = |crashes| {
+            let successor =
+                MountState::open_after_crashes(state.file().unwrap().try_clone().unwrap(), crashes).unwrap();
+            let inherited = successor.write_buffers().inherit(buffer.hold().unwrap().address(), 0)?;
+            Some((successor, inherited))
+        };
+        assert!([1; 20].into_iter().chain(1..=8).all(|crashes| inherit(crashes).is_some()));
+        inherit(8).unwrap().0.finish_take_over();
+        assert!((9..=16).all(|crashes| inherit(crashes).is_some()));
+        assert!(inherit(17).is_none());
     }
 
     #[test]

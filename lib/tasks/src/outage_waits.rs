@@ -105,6 +105,10 @@ impl OutageWaits {
         self.0.timeout.get().copied().filter(|_| !self.is_stopped())
     }
 
+    pub fn has_no_limit(&self) -> bool {
+        self.timeout() == Some(TIMEOUT_MAX)
+    }
+
     /// Returns to the layers' own schedules, also for running calls, because the client ends.
     pub fn stop(&self) {
         self.0.is_stopped.store(self.0.timeout.get().is_some(), Ordering::Relaxed);

@@ -5,6 +5,7 @@ import random
 import signal
 import subprocess
 import sys
+from pathlib import Path
 
 import harness
 import pytest
@@ -192,3 +193,26 @@ def test_ctrl_c_ends_a_read_of_python_that_waits_for_pages(cluster):
     assert end(program) == -signal.SIGINT
     cluster.store.reset(NEAR)
     assert (mount.point / "f").read_bytes() == DATA
+
+
+def test_save_survives_a_kill_of_the_worker_for_lack_of_memory(cluster):
+    with rig.memory_limit(1 << 30) as limited:
+        if limited is None:
+            pytest.skip("there is no memory control group")
+        group = Path(limited[-1]).parent
+        limit = next(group.glob("memory.limit_in_bytes"), group / "memory.max")
+        with cluster.mount_service("--memory-max", "128M") as mount:
+            for pid in (mount.pid, mount.serving_pid):
+                (group / "cgroup.procs").write_text(str(pid))
+            mount.crash()
+            worker = mount.serving_pid
+            cluster.store.reset(Distance(is_down=True))
+            program = paused(mount, "f = open('f', 'wb'); f.write(DATA * 10)", "f.close()")
+            Path(f"/proc/{worker}/oom_score_adj").write_text("1000")
+            limit.write_text(str(200 << 20))
+            subprocess.run([*limited, sys.executable, "-c", "b'1' * (150 << 20)"], check=False)
+            mount.wait_for_successor(worker)
+            cluster.store.reset(NEAR)
+            resume(program)
+            assert end(program) == 0
+            assert (mount.point / "f").read_bytes() == DATA * 10

@@ -7,7 +7,6 @@ from concurrent.futures import ProcessPoolExecutor
 import harness
 
 OLD_KERNEL = {"PANDO_FUSE_WITHOUT": "passthrough,direct-io-mmap,expire-only,prune,resend"}
-# A crash loses a write of this size, which no journal takes.
 LARGE = b"1" * 100_000
 
 # A child closes the descriptors that it inherits, which commits their files. So commands are

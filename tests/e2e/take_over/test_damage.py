@@ -14,7 +14,7 @@ from .support import LARGE, errno_of
 def damage(mount, path):
     file = os.open(path, os.O_WRONLY | os.O_CREAT)
     os.write(file, LARGE)
-    mount.crash()
+    mount.crash_and_lose_buffers()
     assert errno_of(os.close, file) == errno.EIO
 
 

@@ -107,18 +107,21 @@ def test_replacement_publishes_no_half_file(mount, other, size):
     assert (other / "latest").read_bytes() == BYTES[:size] * 2
 
 
+@pytest.mark.parametrize("size", [1, 100_000, 9 << 20])
 @pytest.mark.parametrize("flags", [os.O_TRUNC, os.O_APPEND, 0])
-def test_small_writes_survive_crashes_and_replacements(mount, other, flags):
+def test_writes_survive_crashes_and_replacements(mount, other, flags, size):
     (other / "log").write_text("old")
     log = os.open(mount.point / "log", os.O_WRONLY | flags)
-    for restart in (harness.Mount.crash, harness.Mount.crash, replace, harness.Mount.crash):
-        os.write(log, b"1")
+    parts = [random.Random(seed).randbytes(size) for seed in range(4)]
+    crash = harness.Mount.crash
+    for part, restart in zip(parts, (crash, crash, replace, crash), strict=True):
+        os.write(log, part)
         restart(mount)
     os.close(log)
-    assert (other / "log").read_text() == ("old1111" if flags == os.O_APPEND else "1111")
+    assert (other / "log").read_bytes() == b"old" * (flags == os.O_APPEND) + b"".join(parts)
 
 
-def test_crash_fails_only_the_files_with_unsaved_bytes(mount, other):
+def test_lost_buffers_fail_only_the_files_with_unsaved_bytes(mount, other):
     for name in ("replaced", "log"):
         (other / name).write_text("old")
     saved = os.open(mount.point / "saved", os.O_WRONLY | os.O_CREAT)
@@ -128,7 +131,7 @@ def test_crash_fails_only_the_files_with_unsaved_bytes(mount, other):
     os.fsync(saved)
     os.write(replaced, LARGE)
     os.write(log, LARGE)
-    mount.crash()
+    mount.crash_and_lose_buffers()
     written = [errno_of(os.write, file, b"2") for file in (saved, replaced, log)]
     assert written == [None, errno.EIO, None]
     assert errno_of(os.ftruncate, replaced, 1) == errno.EIO
@@ -147,7 +150,7 @@ def test_crash_fails_only_the_files_with_unsaved_bytes(mount, other):
 def test_synchronous_write_is_saved_when_it_returns(mount, other, flags):
     file = os.open(mount.point / "f", os.O_WRONLY | os.O_CREAT | flags)
     os.pwritev(file, [LARGE], 0, 0 if flags else os.RWF_DSYNC)
-    mount.crash()
+    mount.crash_and_lose_buffers()
     os.close(file)
     assert (other / "f").read_bytes() == LARGE
 
@@ -156,7 +159,7 @@ def test_loss_of_an_inherited_log_does_not_stop_checkpoints(mount):
     log = os.open(mount.point / "log", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
     replace(mount)
     os.write(log, LARGE)
-    mount.crash()
+    mount.crash_and_lose_buffers()
     (mount.point / "partial").mkdir()
     (mount.point / "partial").rename(mount.point / "step-1")
     assert errno_of(os.close, log) == errno.EIO

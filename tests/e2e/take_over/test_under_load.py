@@ -92,11 +92,7 @@ def database(folder, step):
 
 def run(command):
     done = subprocess.run(command, capture_output=True, text=True, check=False)
-    output = done.stdout + done.stderr
-    # SIGBUS is how a mapping gets EIO.
-    if done.returncode == -7 or "Input/output error" in output or "EIO" in output:
-        raise OSError(errno.EIO, output[-2000:])
-    assert done.returncode == 0, output[:2000]
+    assert done.returncode == 0, (done.stdout + done.stderr)[-2000:]
 
 
 def archive(folder, _):
@@ -104,14 +100,8 @@ def archive(folder, _):
 
 
 def fsx(folder, step):
-    try:
-        with harness.folder() as reports:
-            run(["fsx", "-N", "300", "-S", str(step), "-P", reports, folder / "f"])
-    except AssertionError as error:
-        # `stat` shows the committed size, which fsx may see before any call has failed.
-        if "Size error" in str(error) and os.getxattr(folder / "f", "pando.lost") == b"1":
-            raise OSError(errno.EIO, "the file has lost bytes") from error
-        raise
+    with harness.folder() as reports:
+        run(["fsx", "-N", "300", "-S", str(step), "-P", reports, folder / "f"])
 
 
 READERS = [names, creates, reads]
@@ -126,9 +116,6 @@ def repeat(load, folder, may_fail, stop):
             successes += 1
         except OSError as error:
             if not may_fail or error.errno != errno.EIO:
-                raise
-        except sqlite3.OperationalError as error:
-            if not may_fail or "disk I/O error" not in str(error):
                 raise
         if stop.wait(0.01) and successes:
             return
@@ -172,7 +159,7 @@ def test_programs_go_on(start, other, restart, is_far):
     mount = start("--async-names") if is_far else start(env=NEAR_STORE)
     loads = [(load, mount.point) for load in [*READERS, *WRITERS, locks, locks]] + [(locks, other)]
     is_crash = restart is not replace
-    with running(loads, WRITERS if is_crash else ()), open(mount.point / "held") as held:
+    with running(loads), open(mount.point / "held") as held:
         fcntl.flock(held, fcntl.LOCK_EX)
         restart_often(mount, restart, 2 * ROUNDS if is_crash else ROUNDS)
         assert is_locked(other / "held")

@@ -23,7 +23,6 @@ from harness.waiting import HarnessError, expect, retry
 from .cluster import Cluster, Node
 from .host import CLIENT_IP
 from .slow_store import hold_opens
-from .unsaved import all_bytes_saved
 
 T = TypeVar("T")
 
@@ -279,8 +278,7 @@ def replace_mount(context: FaultContext) -> None:
 
 def kill_mount(context: FaultContext) -> None:
     for mount in _mounts_to_restart(context, "kill"):
-        with all_bytes_saved():
-            mount.crash()
+        mount.crash()
 
 
 def _start_appender(path: Path, data: bytes) -> subprocess.Popen[bytes]:
@@ -297,7 +295,7 @@ def _start_appender(path: Path, data: bytes) -> subprocess.Popen[bytes]:
 
 
 def kill_writer(context: FaultContext) -> None:
-    """A worker dies with unsaved bytes. Another mount can rename the file only if it is whole."""
+    """A mount loses its unsaved bytes. Another mount can rename the file only if it is whole."""
     if not _can_restart_mounts(context, "kill a writer"):
         return
     writer = context.random.choice(context.cluster.members)
@@ -306,7 +304,7 @@ def kill_writer(context: FaultContext) -> None:
     probe = context.points[0] / "unsaved-probe"
     probe.touch()
     with _start_appender(writer.point / probe.name, content) as program:
-        writer.crash()
+        writer.crash_and_lose_buffers()
     try:
         probe = probe.rename(probe.with_suffix(".published"))
     except OSError as error:

@@ -9,7 +9,6 @@ import shutil
 import stat
 import time
 from collections.abc import Callable
-from contextlib import ExitStack
 from pathlib import Path
 from random import Random
 from typing import BinaryIO, Protocol
@@ -19,7 +18,6 @@ from harness.waiting import HarnessError
 from . import tree
 from .journal import Change, History
 from .tree import DIRECTORIES, require_same
-from .unsaved import unsaved_bytes
 
 # Bounds the tree, and with it the time of the final check.
 NAMES_PER_WORKER_MAX = 750
@@ -46,7 +44,7 @@ class Worker(Protocol):
 
 def write_file(path: Path, content: bytes) -> str:
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, FILE_MODE)
-    with unsaved_bytes(), open(descriptor, "wb") as file:
+    with open(descriptor, "wb") as file:
         file.write(content)
     return tree.file_description(content, FILE_MODE)
 
@@ -148,7 +146,7 @@ class Editor:
     def _overwrite(self, root: Path) -> Change:
         name, content, mode = self._old_file(root)
         offset, piece = self._random.randint(0, len(content)), self._content()
-        with unsaved_bytes(), (root / name).open("r+b") as file:
+        with (root / name).open("r+b") as file:
             file.seek(offset)
             file.write(piece)
         content = content[:offset] + piece + content[offset + len(piece) :]
@@ -188,7 +186,7 @@ class Appender:
         self._serial += 1
         name, padding = appended_file(self._file), "x" * self._random.randrange(400)
         line = f"{self._name} {self._serial} {padding}\n"
-        with unsaved_bytes(), (self._root / name).open("ab") as file:
+        with (self._root / name).open("ab") as file:
             file.write(line.encode())
         return Change("append", appended=(name, line), written_bytes=len(line))
 
@@ -224,12 +222,11 @@ class Incrementer:
 
     def step(self) -> Change:
         file = os.open(self._root / self._name, os.O_RDWR | os.O_CREAT, FILE_MODE)
-        with ExitStack() as until_closed, open(file, "rb"):
+        with open(file, "rb"):
             self._lock(file, fcntl.LOCK_EX)
             value = int(os.pread(file, 32, 0) or 0) + 1
             # Sometimes hold the lock long enough for a fault to happen meanwhile.
             time.sleep(self._random.choice([0, 0, 0, 0.1]))
-            until_closed.enter_context(unsaved_bytes())
             written = os.pwrite(file, str(value).encode(), 0)
             if self._random.choice([True, False]):
                 self._lock(file, fcntl.LOCK_UN)

@@ -53,3 +53,24 @@ pub async fn keep_files(job: &Job) {
         meta.getattr(inode).await.unwrap_err();
     }
 }
+
+/// The other rank is the file's only writer so far, so its commit leaves no write history.
+pub async fn write_first_in_a_cut(job: &Job) {
+    let inode = job.shared_file().await;
+    let machine = &job.machines[0];
+    let late = SimFile::open(machine, inode, UNSTAGED).await.unwrap();
+    // A reader takes the lease that the open has brought.
+    read_file(&job.observer, inode).await.unwrap();
+    machine.link.set(LinkState::Down);
+    let other_rank = async {
+        sleep(Duration::from_secs(10)).await;
+        let file = SimFile::open(&job.machines[1], inode, UNSTAGED).await.unwrap();
+        file.write(100_000, &[2; 100_000]).await.unwrap();
+        file.close().await.unwrap();
+        machine.link.set(LinkState::Up);
+    };
+    let (written, ()) = tokio::join!(late.write(0, &[1; 100_000]), other_rank);
+    written.unwrap();
+    late.close().await.unwrap();
+    assert!(read_file(&job.observer, inode).await.unwrap() == [[1; 100_000], [2; 100_000]].concat());
+}

@@ -21,6 +21,8 @@ pub enum Fault {
     StoreDown,
     Replacement,
     Crash,
+    /// It loses the write buffers.
+    CrashLoop,
     /// The successor comes when the session may have expired.
     LateSuccessor,
     Reboot,
@@ -56,12 +58,13 @@ impl Fault {
         &[Fault::Link(LinkState::Down), Fault::Link(LinkState::LosesAnswers), Fault::Freeze, Fault::ServersDown];
     /// With these, the servers stay in reach of a mount that loses data.
     pub const REPORTED: &[Fault] =
-        &[Fault::Crash, Fault::Crash, Fault::StoreDown, Fault::FullQuota, Fault::Replacement];
+        &[Fault::Crash, Fault::CrashLoop, Fault::CrashLoop, Fault::StoreDown, Fault::FullQuota, Fault::Replacement];
     /// These may take data that is not acknowledged yet.
     pub const LOSSES: &[Fault] = &[
         Fault::Crash,
         Fault::Crash,
-        Fault::Crash,
+        Fault::CrashLoop,
+        Fault::CrashLoop,
         Fault::LateSuccessor,
         Fault::Reboot,
         Fault::FullQuota,
@@ -115,6 +118,7 @@ async fn apply(job: &Job, machine: &Machine, fault: Fault) {
         }
         Fault::Replacement => machine.replace().await,
         Fault::Crash => machine.crash(Duration::ZERO).await,
+        Fault::CrashLoop => machine.crash_in_a_loop().await,
         Fault::LateSuccessor => machine.crash(outage_time(job)).await,
         Fault::Reboot => machine.reboot(false).await,
         Fault::LostDisk => {

@@ -131,6 +131,10 @@ impl Job {
         result
     }
 
+    pub fn has_ended(&self) -> bool {
+        self.has_ended.get()
+    }
+
     pub fn end(&self) {
         self.has_ended.set(true);
     }

@@ -149,6 +149,15 @@ impl Machine {
         self.start(state).await;
     }
 
+    /// Successors die until the mount gives its write buffers up.
+    pub async fn crash_in_a_loop(&self) {
+        let mut state = self.kill(self.process.send_replace(None).unwrap());
+        for crashes in 1..10 {
+            state = MountState::open_after_crashes(state.file().unwrap().try_clone().unwrap(), crashes).unwrap();
+        }
+        self.start(state).await;
+    }
+
     /// At most the staging folder survives.
     pub async fn reboot(&self, loses_disk: bool) {
         self.kill(self.process.send_replace(None).unwrap());

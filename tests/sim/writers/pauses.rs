@@ -122,9 +122,9 @@ async fn keep_log(job: &Job, log: SimFile<'_>, appends: bool) {
     let random = &job.world.random;
     let lines = RefCell::new(Vec::new());
     let print = async || {
-        let line = format!("step {}\n", job.unique()).repeat(*random.pick(&[1, 1, 300]));
+        let line = format!("step {}\n", job.unique()).repeat(*random.pick(&[1, 1, 1, 300, 20_000]));
         let offset = if appends { 0 } else { lines.borrow().len() as u64 };
-        log.write_through_crashes(job.unique(), offset, line.as_bytes()).await.expect("a crash fails no small write");
+        log.write_through_crashes(job.unique(), offset, line.as_bytes()).await.expect("a crash fails no write");
         lines.borrow_mut().extend(line.bytes());
         if random.one_in(4) {
             read_file(&job.observer, log.inode).await?;
@@ -133,6 +133,6 @@ async fn keep_log(job: &Job, log: SimFile<'_>, appends: bool) {
     };
     job.repeat(print).await;
     let inode = log.inode;
-    log.close().await.expect("a crash loses no small write");
+    log.close().await.expect("a crash loses no write");
     assert!(read_file(&job.observer, inode).await.unwrap() == lines.take(), "a log differs: {inode:?}");
 }

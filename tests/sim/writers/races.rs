@@ -25,7 +25,7 @@ pub async fn run_all(job: &Job) {
         }
     }
     crash_after_truncating_an_unanswered_commit(job).await;
-    crash_reports_a_large_write_behind_a_commit(job).await;
+    crash_loop_reports_a_write_behind_a_commit(job).await;
     for is_contended in [false, true] {
         unlock_without_the_store(job, is_contended).await;
         lock_outlasts_its_session(job, is_contended).await;
@@ -35,11 +35,12 @@ pub async fn run_all(job: &Job) {
         lock_of_a_parent_process_is_lost(job, is_replaced).await;
     }
     read_lock_is_lost(job).await;
+    lock_outlasts_a_late_successor(job).await;
     close_without_the_store(job).await;
     window_passes_an_unanswered_commit(job).await;
 }
 
-/// The successor has the small writes, and saves each of them once.
+/// The successor has the writes, and saves each of them once.
 async fn crash_during_a_commit(job: &Job, link: LinkState, writes_again: bool) {
     let machine = &job.machines[0];
     let file = SimFile::open(machine, job.shared_file().await, APPEND).await.unwrap();
@@ -149,8 +150,22 @@ async fn lock_outlasts_its_session(job: &Job, is_contended: bool) {
     assert_eq!(other.read(0, 10).await.unwrap(), "kept");
 }
 
-/// The journal does not take such a write.
-async fn crash_reports_a_large_write_behind_a_commit(job: &Job) {
+async fn lock_outlasts_a_late_successor(job: &Job) {
+    let inode = job.shared_file().await;
+    let machine = &job.machines[0];
+    let file = SimFile::open(machine, inode, WRITE).await.unwrap();
+    assert!(file.try_lock().await.unwrap());
+    file.write(0, b"kept").await.unwrap();
+    machine.crash(BEYOND_A_SESSION).await;
+    let other = SimFile::open(&job.machines[1], inode, WRITE).await.unwrap();
+    assert!(!other.try_lock().await.unwrap());
+    file.sync().await.unwrap();
+    file.unlock().await;
+    assert!(other.try_lock().await.unwrap());
+    assert_eq!(other.read(0, 10).await.unwrap(), "kept");
+}
+
+async fn crash_loop_reports_a_write_behind_a_commit(job: &Job) {
     let machine = &job.machines[0];
     let file = SimFile::open(machine, job.shared_file().await, APPEND).await.unwrap();
     file.write(0, b"1").await.unwrap();
@@ -158,7 +173,7 @@ async fn crash_reports_a_large_write_behind_a_commit(job: &Job) {
     sleep(WRITE_BACK).await;
     file.write(0, &vec![2; 100_000]).await.unwrap();
     machine.link.set(LinkState::Up);
-    machine.crash(Duration::ZERO).await;
+    machine.crash_in_a_loop().await;
     file.sync().await.unwrap_err();
 }
 

@@ -153,7 +153,8 @@ impl WaitingFiles {
 }
 
 fn prepare_move(inode: InodeId, file: InlineFile) -> PreparedCommit {
-    let (size, run) = (file.bytes.len() as u64, ByteRun { offset: 0, data: file.bytes.into() });
+    let size = file.bytes.len() as u64;
+    let run = ByteRun { offset: 0, data: file.bytes.into(), cell: None };
     let block = SealedBlock::new(1, vec![run], file.grant);
     let commit = FileCommit {
         inode,

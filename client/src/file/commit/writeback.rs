@@ -28,10 +28,9 @@ impl Files {
     /// The files that are due for write-back: their changes are too old or too many, and no commit
     /// is running.
     pub(crate) fn due_for_writeback(&self, now: Instant) -> Vec<Arc<OpenFile>> {
-        let is_due = |state: &FileState, has_long_journal: bool| match state.changed {
+        let is_due = |state: &FileState| match state.changed {
             _ if state.is_lost() || state.is_failing() => false,
             _ if state.needs_commit() => true,
-            _ if has_long_journal && !state.is_hidden(now) => true,
             Some((first, _)) if state.is_replacing() => now.duration_since(first) > REPLACING_TIME_MAX,
             Some((first, last)) => {
                 now.duration_since(last) > IDLE_TIME_MAX || now.duration_since(first) > DIRTY_TIME_MAX
@@ -39,7 +38,7 @@ impl Files {
             None => false,
         };
         let files = self.table.uncommitted().into_iter().filter(|f| !f.is_committing());
-        let due = files.filter(|f| f.query(|state| is_due(state, f.has_long_journal())));
+        let due = files.filter(|f| f.query(is_due));
         due.filter(|f| !self.table.is_orphan(f.inode)).collect()
     }
 

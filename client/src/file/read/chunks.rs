@@ -258,7 +258,6 @@ impl ChunkCache {
     }
 
     /// Evicts all chunks, and returns the bytes freed.
-    #[cfg(test)]
     pub(crate) fn clear(&self) -> u64 {
         self.evict(u64::MAX, |_| true)
     }

@@ -11,7 +11,6 @@
 
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use pando_types::command::CommitContent;
 use pando_types::{Attr, FileRange, Timestamp};
 
@@ -19,7 +18,7 @@ use crate::file::handle::HandleId;
 use crate::file::state::FileState;
 use crate::file::state::page_bases::PageBase;
 use crate::file::state::pending::PendingChange;
-use crate::file::state::phase::{JournalData, UnfinishedAppend};
+use crate::file::state::phase::UnfinishedAppend;
 use crate::memory::budget::MemoryGrant;
 
 /// The kernel splits a large write into pieces of 1 MiB, or up to a page less if the program's
@@ -33,9 +32,7 @@ impl FileState {
     /// Records a write at the end of the file.
     pub(crate) fn append(&mut self, data: &[u8], grant: MemoryGrant, now: Timestamp, kill_privileges: bool) {
         self.dirty.write(self.size(), data, grant);
-        let request = self.last_append();
-        let copy = || JournalData::Appended(Bytes::copy_from_slice(data), request);
-        self.change_with(|pending| pending.append(data.len() as u64, now, kill_privileges), data.len(), copy);
+        self.pending.append(data.len() as u64, now, kill_privileges);
         self.note_written(self.size(), data);
         self.change_page_base(FileRange::between(self.size() - data.len() as u64, self.size()), PageBase::Current);
         self.failures.is_current = false;

@@ -168,7 +168,6 @@ impl FileState {
         let pieces: Vec<_> = self.sealed.iter().filter(|p| p.block.sequence <= sequence).cloned().collect();
         let blocks: Vec<_> = self.sealed.blocks().into_iter().filter(|b| b.sequence <= sequence).collect();
         let whole = self.dirty.written().is_empty() && pieces.len() == self.sealed.len();
-        self.split_journal(whole);
         let mut pending = std::mem::take(&mut self.pending);
         if !whole {
             let end = pieces.iter().map(|p| p.offset + p.length).max().unwrap_or(0);
@@ -312,7 +311,6 @@ impl FileState {
         }
         self.drop_unneeded_fence();
         self.observe_deferred();
-        self.trim_journal();
         // Count the age of the remaining changes from the latest change.
         self.changed = self.changed.filter(|_| !self.is_clean()).map(|(_, last)| (last, last));
     }

@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use pando_metaclient::mount_state::{CellHold, WriteBuffer, WriteBuffers};
 use pando_types::RangeSet;
 use pando_types::limits::{BLOCK_BYTES_LARGE, BLOCK_BYTES_SMALL, CHECKSUM_BLOCK_BYTES};
 
@@ -25,11 +26,24 @@ const PAGE_BYTES_MIN: u64 = 512;
 const PAGE_OVERHEAD_BYTES: u64 = 256;
 
 /// Contiguous written bytes at a file offset.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Clone)]
 pub(crate) struct ByteRun {
     /// File offset of the first byte.
     pub(crate) offset: u64,
     pub(crate) data: Bytes,
+    /// The cell that has the bytes, and their offset in it. `None` if they end with this process.
+    pub(crate) cell: Option<(CellHold, usize)>,
+}
+
+impl ByteRun {
+    /// The part that begins `from` bytes after the start.
+    pub(super) fn slice(&self, from: usize, to: usize) -> ByteRun {
+        ByteRun {
+            offset: self.offset + from as u64,
+            data: self.data.slice(from..to),
+            cell: self.cell.as_ref().map(|(cell, at)| (cell.clone(), at + from)),
+        }
+    }
 }
 
 /// The start and size of the block that contains `offset`. Large blocks begin at `large_from`.
@@ -39,9 +53,9 @@ pub(crate) fn block_of(offset: u64, large_from: u64) -> (u64, u64) {
 }
 
 /// The range `[start, start + data.len())` of a page. Bytes between written ranges are filler.
-struct Page {
-    start: u64,
-    data: Vec<u8>,
+pub(super) struct Page {
+    pub(super) start: u64,
+    pub(super) data: WriteBuffer,
 }
 
 /// The dirty pages of one file.
@@ -49,11 +63,36 @@ pub(crate) struct DirtyMap {
     pages: BTreeMap<u64, Page>,
     written: RangeSet,
     grant: MemoryGrant,
+    buffers: WriteBuffers,
+    /// The pages that were added, changed or removed, until a successor's records follow.
+    pub(super) changed: Vec<u64>,
 }
 
 impl DirtyMap {
     pub(crate) fn new(budget: &Arc<Budget>) -> DirtyMap {
-        DirtyMap { pages: BTreeMap::new(), written: RangeSet::default(), grant: MemoryGrant::none(budget) }
+        DirtyMap {
+            pages: BTreeMap::new(),
+            written: RangeSet::default(),
+            grant: MemoryGrant::none(budget),
+            buffers: WriteBuffers::default(),
+            changed: Vec::new(),
+        }
+    }
+
+    pub(super) fn use_buffers(&mut self, buffers: WriteBuffers) {
+        self.buffers = buffers;
+    }
+
+    pub(super) fn page(&self, number: u64) -> Option<&Page> {
+        self.pages.get(&number)
+    }
+
+    /// Adds a page of a predecessor, with its written ranges.
+    pub(super) fn inherit(&mut self, number: u64, page: Page, written: &[(u64, u64)], budget: &Arc<Budget>) {
+        self.grant.merge(budget.overdraw(page.capacity() + PAGE_OVERHEAD_BYTES));
+        self.pages.insert(number, page);
+        self.changed.push(number);
+        written.iter().for_each(|&(from, to)| self.written.insert(from, to));
     }
 
     pub(crate) fn written(&self) -> &RangeSet {
@@ -84,9 +123,10 @@ impl DirtyMap {
             let bytes = &data[at..at + (part.to - part.from) as usize];
             let page = self.pages.entry(part.page).or_insert_with(|| Page {
                 start: part.from,
-                data: Vec::with_capacity(capacity(part.from, part.to) as usize),
+                data: self.buffers.take(capacity(part.from, part.to) as usize),
             });
-            page.put(part.from, bytes);
+            page.put(part.from, bytes, &self.buffers);
+            self.changed.push(part.page);
         }
         self.written.insert(offset, offset + data.len() as u64);
     }
@@ -106,14 +146,11 @@ impl DirtyMap {
         }
         self.written.remove(from, to);
         let last = if to == u64::MAX { u64::MAX } else { to.div_ceil(PAGE_BYTES) };
-        let unused: Vec<u64> = self
-            .pages
-            .range(from / PAGE_BYTES..last)
-            .map(|(&page, _)| page)
-            .filter(|&page| !self.has_written(page))
-            .collect();
-        for page in unused {
-            self.drop_page(page);
+        for page in Vec::from_iter(self.pages.range(from / PAGE_BYTES..last).map(|(&page, _)| page)) {
+            self.changed.push(page);
+            if !self.has_written(page) {
+                self.drop_page(page);
+            }
         }
     }
 
@@ -153,16 +190,18 @@ impl DirtyMap {
             let Some((content, memory)) = self.drop_page(page) else { break };
             grant.merge(memory);
             let base = page * PAGE_BYTES + content.start;
-            let data = Bytes::from(content.data);
+            let cell = content.data.hold().map(|cell| (cell, 0));
+            let whole = ByteRun { offset: base, data: content.data.freeze(), cell };
+            self.changed.push(page);
             for (from, to) in written {
                 self.written.remove(from, to);
-                runs.push(ByteRun { offset: from, data: data.slice((from - base) as usize..(to - base) as usize) });
+                runs.push(whole.slice((from - base) as usize, (to - base) as usize));
             }
         }
         (runs, grant)
     }
 
-    fn written_in(&self, page: u64) -> Vec<(u64, u64)> {
+    pub(super) fn written_in(&self, page: u64) -> Vec<(u64, u64)> {
         let (mut at, end) = (page * PAGE_BYTES, (page + 1).saturating_mul(PAGE_BYTES));
         let mut written = Vec::new();
         while at < end {
@@ -179,7 +218,7 @@ impl DirtyMap {
     }
 
     pub(crate) fn clear(&mut self) {
-        self.pages.clear();
+        self.changed.extend(std::mem::take(&mut self.pages).into_keys());
         self.written = RangeSet::default();
         let all = self.grant.bytes();
         drop(self.grant.split(all));
@@ -195,29 +234,15 @@ impl Page {
         self.data.capacity() as u64
     }
 
-    fn put(&mut self, from: u64, bytes: &[u8]) {
+    fn put(&mut self, from: u64, bytes: &[u8], buffers: &WriteBuffers) {
         let to = from + bytes.len() as u64;
-        if from < self.start {
-            self.grow_down(from, to);
-        } else if to > self.start + self.capacity() {
-            let more = capacity(self.start, to) as usize - self.data.len();
-            self.data.reserve_exact(more);
+        if from < self.start || to > self.start + self.capacity() {
+            let start = from.min(self.start);
+            let mut data = buffers.take(capacity(start, to.max(self.end())).max(self.capacity()) as usize);
+            data.put((self.start - start) as usize, &self.data);
+            *self = Page { start, data };
         }
-        let at = (from - self.start) as usize;
-        let overlap = bytes.len().min(self.data.len().saturating_sub(at));
-        if at > self.data.len() {
-            self.data.resize(at, 0);
-        }
-        self.data[at..at + overlap].copy_from_slice(&bytes[..overlap]);
-        self.data.extend_from_slice(&bytes[overlap..]);
-    }
-
-    fn grow_down(&mut self, from: u64, to: u64) {
-        let size = capacity(from, to.max(self.end())).max(self.capacity()) as usize;
-        let mut data = Vec::with_capacity(size);
-        data.resize((self.start - from) as usize, 0);
-        data.extend_from_slice(&self.data);
-        *self = Page { start: from, data };
+        self.data.put((from - self.start) as usize, bytes);
     }
 }
 
@@ -238,10 +263,9 @@ fn parts(offset: u64, length: u64) -> impl Iterator<Item = Part> {
     })
 }
 
-/// The allocation size for `[from, to)` of a page. It is a power of two, so that growing is cheap,
-/// but does not exceed the end of the page.
+/// The allocation size for `[from, to)` of a page. It is a power of two, so that growing is cheap.
 fn capacity(from: u64, to: u64) -> u64 {
-    (to - from).next_power_of_two().max(PAGE_BYTES_MIN).min(PAGE_BYTES - from).max(to - from)
+    (to - from).next_power_of_two().max(PAGE_BYTES_MIN)
 }
 
 #[cfg(test)]

@@ -59,6 +59,11 @@ impl FileState {
         self.is_shared() || self.has_mapped_pages()
     }
 
+    /// Whether the leader knows this client as the file's writer, and so records what others write.
+    pub(crate) fn was_sole_writer(&self) -> bool {
+        self.lease.was_sole_writer
+    }
+
     pub(crate) fn mark_shared(&mut self) {
         self.lease.is_shared = true;
     }
@@ -69,6 +74,7 @@ impl FileState {
             self.lease.ranges = RangeSet::default();
         }
         self.lease.ranges.insert(grant.range.offset, grant.range.end());
+        self.lease.was_sole_writer = self.has_lease(FileRange::ALL);
         self.lease.grant = grant.number;
         self.lease.needs_claim &= origin != LeaseOrigin::Delegation;
         self.lease.is_shared |= grant.is_shared;
@@ -97,6 +103,7 @@ impl FileState {
     /// Continues the changes of a predecessor under its lease, if it had one.
     pub(crate) fn inherit_lease(&mut self) {
         self.lease.is_guarded = true;
+        self.lease.was_sole_writer = !self.lease.is_shared;
         self.lose_lease();
     }
 
@@ -160,6 +167,7 @@ impl FileState {
             return FileRange::EMPTY;
         }
         self.lease.ranges = RangeSet::default();
+        self.lease.was_sole_writer = false;
         FileRange::ALL
     }
 

@@ -54,7 +54,6 @@ impl FileState {
         let ranges = self.lost_ranges();
         self.pending = PendingChange::default();
         self.active = None;
-        self.end_journal();
         self.record_ranges(ranges, error);
         self.dirty.clear();
         self.sealed.clear();

@@ -2,14 +2,12 @@
 
 use std::time::Instant;
 
-use bytes::Bytes;
 use pando_types::{FsError, RangeSet, SessionId};
 use serde::{Deserialize, Serialize};
 
 use crate::file::handle::HandleId;
 use crate::file::receipt::CommitReceipt;
 use crate::file::state::pending::PendingChange;
-use crate::file::state::sealed::StoredPiece;
 
 /// A prepared commit whose result has not been applied yet.
 pub(super) struct ActiveCommit {
@@ -88,6 +86,8 @@ pub(super) struct WriteLease {
     pub(super) grant: u64,
     /// Another client has written the file while it was open here.
     pub(super) is_shared: bool,
+    /// This client had the whole file when its lease was last valid.
+    pub(super) was_sole_writer: bool,
     /// Up to this version, no other client has overwritten an uncommitted change at an offset.
     pub(super) base_version: u64,
     /// False for changes from before the cluster had write leases.
@@ -116,51 +116,6 @@ pub(super) enum WrittenText {
     OpenLine,
     WholeLines,
     NoLog,
-}
-
-/// The copy of the uncommitted changes that survives a crash (`journal.rs`).
-#[derive(Default)]
-pub(super) struct Journal {
-    pub(super) is_enabled: bool,
-    /// The number of its first entry. `None` if it has ended.
-    pub(super) first: Option<u64>,
-    /// The entries before this one are in the active commit, if there is one.
-    pub(super) split: u64,
-    pub(super) next: u64,
-    /// The last entries, which are not saved yet.
-    pub(super) fresh: Vec<JournalEntry>,
-    pub(super) last_append: Option<AcceptedAppend>,
-}
-
-/// Names the entries of a journal, and the committed file that they change.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct JournalHeader {
-    pub(crate) first: u64,
-    pub(super) split: u64,
-    pub(crate) end: u64,
-    pub(super) size: u64,
-    pub(super) version: u64,
-    pub(super) base_version: u64,
-    pub(super) is_guarded: bool,
-    pub(super) is_shared: bool,
-    pub(super) is_log: bool,
-}
-
-#[derive(Serialize, Deserialize)]
-pub(crate) struct JournalEntry {
-    pub(super) change: PendingChange,
-    pub(crate) data: JournalData,
-}
-
-#[derive(Serialize, Deserialize)]
-pub(crate) enum JournalData {
-    None,
-    /// Adjacent parts, from an offset on.
-    Placed(u64, Vec<Bytes>),
-    Appended(Bytes, Option<AcceptedAppend>),
-    /// Begins a snapshot, whose offsets hold for this committed size.
-    BaseSize(u64),
-    Stored(StoredPiece),
 }
 
 /// A request of the kernel whose bytes the file has taken. The kernel sends one at a time.

@@ -85,7 +85,7 @@ impl SealedBlock {
         Arc::new(SealedBlock { sequence, length, contents: Mutex::new(contents), status, is_inherited: false })
     }
 
-    /// A block that a predecessor has stored in a segment of its own.
+    /// A block that a predecessor has written as a segment of its own.
     fn inherited(sequence: u64, location: SegmentLocation, claim: Option<SegmentClaim>) -> Arc<SealedBlock> {
         let contents = Contents { memory: None, location: Some(location), commit_sent: false, claim };
         let status = watch::Sender::new(BlockStatus::Stored);
@@ -192,6 +192,15 @@ impl SealedBlock {
     /// The range `[at, at + length)` of the block's data. Returns `None` if it is no longer in
     /// memory.
     pub(crate) fn bytes(&self, at: u64, length: u64) -> Option<Vec<Bytes>> {
+        self.parts(at, length, |run, from, to| run.data.slice(from..to))
+    }
+
+    /// The same, as runs.
+    pub(super) fn runs_in(&self, at: u64, length: u64) -> Option<Vec<ByteRun>> {
+        self.parts(at, length, ByteRun::slice)
+    }
+
+    fn parts<T>(&self, at: u64, length: u64, slice: impl Fn(&ByteRun, usize, usize) -> T) -> Option<Vec<T>> {
         let contents = self.lock();
         let runs = &contents.memory.as_ref()?.runs;
         let first = runs.partition_point(|(start, run)| start + run.data.len() as u64 <= at);
@@ -202,7 +211,7 @@ impl SealedBlock {
             if from >= to {
                 break;
             }
-            parts.push(run.data.slice((from - start) as usize..(to - start) as usize));
+            parts.push(slice(run, (from - start) as usize, (to - start) as usize));
         }
         Some(parts)
     }
@@ -280,7 +289,12 @@ impl BlockPiece {
 
 /// The sealed pieces of one file, by file offset.
 #[derive(Default)]
-pub(crate) struct SealedMap(BTreeMap<u64, BlockPiece>);
+pub(crate) struct SealedMap {
+    pieces: BTreeMap<u64, BlockPiece>,
+    /// The offsets at which a piece was added, changed or removed, until a successor's records
+    /// follow.
+    pub(super) changed: Vec<u64>,
+}
 
 impl SealedMap {
     /// Adds the runs of a block. They replace older pieces in their ranges.
@@ -307,18 +321,35 @@ impl SealedMap {
 
     pub(super) fn put(&mut self, piece: BlockPiece) {
         self.remove(piece.offset, piece.end());
-        self.0.insert(piece.offset, piece);
+        self.add(piece);
+    }
+
+    fn add(&mut self, piece: BlockPiece) {
+        self.changed.push(piece.offset);
+        self.pieces.insert(piece.offset, piece);
+    }
+
+    /// The piece that begins at `offset`.
+    pub(super) fn piece_at(&self, offset: u64) -> Option<&BlockPiece> {
+        self.pieces.get(&offset)
+    }
+
+    /// Counts a block's pieces as changed, because it has left the memory.
+    pub(super) fn note_moved(&mut self, sequence: u64) {
+        let moved = self.pieces.values().filter(|piece| piece.block.sequence == sequence);
+        self.changed.extend(moved.map(|piece| piece.offset));
     }
 
     pub(crate) fn remove(&mut self, from: u64, to: u64) {
-        while let Some((&start, piece)) = self.0.range(..to).next_back() {
+        while let Some((&start, piece)) = self.pieces.range(..to).next_back() {
             if piece.end() <= from || from >= to {
                 return;
             }
             let rest = [piece.clip(0, from), piece.clip(to, u64::MAX)];
-            self.0.remove(&start);
+            self.pieces.remove(&start);
+            self.changed.push(start);
             for piece in rest.into_iter().flatten() {
-                self.0.insert(piece.offset, piece);
+                self.add(piece);
             }
         }
     }
@@ -326,7 +357,7 @@ impl SealedMap {
     /// Moves all pieces at or after `from`, so that `from` becomes `to`. The target range must be
     /// free.
     pub(crate) fn shift(&mut self, from: u64, to: u64) {
-        let moved: Vec<BlockPiece> = self.0.values().filter_map(|piece| piece.clip(from, u64::MAX)).collect();
+        let moved: Vec<BlockPiece> = self.pieces.values().filter_map(|piece| piece.clip(from, u64::MAX)).collect();
         self.remove(from, u64::MAX);
         for piece in moved {
             self.put(BlockPiece { offset: piece.offset - from + to, ..piece });
@@ -335,42 +366,43 @@ impl SealedMap {
 
     /// The piece that contains `at`, from there on.
     pub(crate) fn find(&self, at: u64) -> Option<BlockPiece> {
-        self.0.range(..=at).next_back().and_then(|(_, piece)| piece.clip(at, u64::MAX))
+        self.pieces.range(..=at).next_back().and_then(|(_, piece)| piece.clip(at, u64::MAX))
     }
 
     /// Where the first piece after `at` starts.
     pub(crate) fn next_start(&self, at: u64) -> Option<u64> {
-        self.0.range(at + 1..).next().map(|(&start, _)| start)
+        self.pieces.range(at + 1..).next().map(|(&start, _)| start)
     }
 
     /// All pieces in file order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &BlockPiece> {
-        self.0.values()
+        self.pieces.values()
     }
 
     /// Every block that still has a piece, in the order of sealing.
     pub(crate) fn blocks(&self) -> Vec<Arc<SealedBlock>> {
         let blocks: BTreeMap<u64, Arc<SealedBlock>> =
-            self.0.values().map(|p| (p.block.sequence, p.block.clone())).collect();
+            self.pieces.values().map(|p| (p.block.sequence, p.block.clone())).collect();
         blocks.into_values().collect()
     }
 
     /// Drops the pieces of blocks that were sealed at or before `sequence`.
     pub(crate) fn remove_blocks(&mut self, sequence: u64) {
-        self.0.retain(|_, piece| piece.block.sequence > sequence);
+        let removed = self.pieces.extract_if(.., |_, piece| piece.block.sequence <= sequence);
+        self.changed.extend(removed.map(|(offset, _)| offset));
     }
 
     /// Number of pieces.
     pub(crate) fn len(&self) -> usize {
-        self.0.len()
+        self.pieces.len()
     }
 
     /// Bytes in the map.
     pub(crate) fn bytes(&self) -> u64 {
-        self.0.values().map(|p| p.length).sum()
+        self.pieces.values().map(|p| p.length).sum()
     }
 
     pub(crate) fn clear(&mut self) {
-        self.0.clear();
+        self.changed.extend(std::mem::take(&mut self.pieces).into_keys());
     }
 }

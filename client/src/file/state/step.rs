@@ -32,7 +32,6 @@ impl FileState {
         let before = self.phase();
         self.advance_base();
         let result = act(self);
-        self.settle_journal();
         self.check(before);
         self.events.drain(..).for_each(emit);
         result

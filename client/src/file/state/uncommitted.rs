@@ -1,7 +1,7 @@
 //! Describes a file's uncommitted changes to the successor of this process.
 //!
-//! After a crash the successor has the file's journal, or else knows only what is missing. A
-//! planned hand-over stores the bytes first and passes the changes on uncommitted, so that nobody
+//! After a crash the successor has the buffers (`buffered.rs`), or else knows only what is missing.
+//! A planned hand-over stores the bytes first and passes the changes on uncommitted, so that nobody
 //! sees a half-replaced file.
 //! Invariant: the range of a summary covers every uncommitted byte.
 
@@ -15,7 +15,7 @@ use crate::file::handle::HandleId;
 use crate::file::receipt::ReplyPosition;
 use crate::file::state::FileState;
 use crate::file::state::pending::PendingChange;
-use crate::file::state::phase::{CommitPhase, JournalHeader, Setback};
+use crate::file::state::phase::{CommitPhase, Setback};
 use crate::file::state::sealed::{BlockStatus, StoredPiece};
 use crate::segments::claims::SegmentClaim;
 
@@ -50,8 +50,6 @@ enum CommitProgress {
         size: u64,
     },
     Sent(SavedReceipt),
-    /// Nothing is missing.
-    Journaled(JournalHeader, Option<SavedReceipt>),
 }
 
 /// A commit that has left, and whose result the file does not have yet.
@@ -64,20 +62,7 @@ pub(crate) struct SavedReceipt {
 
 impl UncommittedSummary {
     pub(crate) fn receipt(&self) -> Option<SavedReceipt> {
-        match self.commit {
-            CommitProgress::Sent(receipt) => Some(receipt),
-            CommitProgress::Journaled(_, receipt) => receipt,
-            _ => None,
-        }
-    }
-
-    pub(crate) fn journal(&self) -> Option<JournalHeader> {
-        if let CommitProgress::Journaled(header, _) = self.commit { Some(header) } else { None }
-    }
-
-    /// For stored changes, which release 0.3.0 can take over too.
-    pub(crate) fn without_journal(self) -> UncommittedSummary {
-        UncommittedSummary { commit: CommitProgress::Idle, ..self }
+        if let CommitProgress::Sent(receipt) = self.commit { Some(receipt) } else { None }
     }
 }
 
@@ -126,17 +111,13 @@ impl FileState {
     }
 
     fn commit_progress(&self) -> CommitProgress {
-        let receipt = match self.active.as_ref().map(|active| &active.phase) {
-            None | Some(CommitPhase::Prepared) => None,
-            Some(CommitPhase::Sent(receipt) | CommitPhase::Unanswered(receipt)) => Some(SavedReceipt {
+        match self.active.as_ref().map(|active| &active.phase) {
+            None | Some(CommitPhase::Prepared) => CommitProgress::Idle,
+            Some(CommitPhase::Sent(receipt) | CommitPhase::Unanswered(receipt)) => CommitProgress::Sent(SavedReceipt {
                 id: receipt.command.id,
                 position: receipt.position,
                 has_all_changes: self.pending.is_empty(),
             }),
-        };
-        match self.journal_header() {
-            Some(header) => CommitProgress::Journaled(header, receipt),
-            None => receipt.map_or(CommitProgress::Idle, CommitProgress::Sent),
         }
     }
 
@@ -163,7 +144,6 @@ impl FileState {
             self.sequence = self.sequence.max(piece.sequence);
             self.sealed.put(piece.restore(&mut blocks, claims));
         }
-        self.end_journal();
         self.pending = stored.pending;
     }
 }

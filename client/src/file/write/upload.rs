@@ -57,6 +57,7 @@ impl Files {
                 }
                 block.advance(&[BlockStatus::Storing], BlockStatus::Failed);
             }
+            file.with(|state| state.note_moved(&block));
         });
     }
 
@@ -83,6 +84,7 @@ impl Files {
                 drop(object);
                 block.swap_claim(Some(claim));
                 block.spilled(location);
+                file.with(|state| state.note_moved(block));
                 return self.finish_spilled(block).await;
             }
             permit = self.upload_permit(length, false).await;

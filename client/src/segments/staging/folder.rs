@@ -39,6 +39,8 @@ pub(crate) struct StagingDisk {
     pub(crate) left: Vec<Listed>,
     /// The files of those that it has named.
     pub(super) inherited: BTreeMap<SegmentId, SegmentFiles>,
+    /// The segments that the last worker of this mount has spilled.
+    pub(super) left_spilled: Vec<Listed>,
     /// How many more segments were counted. `None` if the folder has no count.
     pub(super) missing: Option<u64>,
     pub(super) count: Arc<SegmentCount>,
@@ -53,25 +55,29 @@ pub(crate) struct StagingDisk {
 }
 
 impl StagingDisk {
-    /// Opens the folder for a cluster. Deletes old spilled segments, which no file refers to.
+    /// Opens the folder for a cluster. A new mount deletes old spilled segments.
     pub(crate) async fn open(config: &Staging, cluster: &str, state: &MountState) -> Result<StagingDisk, FsError> {
         let folder = config.folder.display().to_string();
         let unusable = |error: &dyn std::fmt::Display| {
             FsError::unavailable(format!("the staging folder {folder} cannot be used: {error}"))
         };
         let spilled = format!("spilled-{cluster}");
-        let lock = lock(config, &spilled).map_err(|error| unusable(&error))?;
+        let lock = lock(config).map_err(|error| unusable(&error))?;
+        if !state.is_inherited() {
+            remove_folder(&config.folder.join(&spilled)).map_err(|error| unusable(&error))?;
+        }
         let store = async |cluster: &str| {
             let url = format!("file://{folder}");
             Store::open(&StoreConfig { url, s3_endpoint: None, cluster: cluster.into() }).await
         };
-        let open = async {
-            let staged = store(cluster).await?;
-            let left: Vec<_> = staged.list().try_collect().await?;
-            staged.sweep_unfinished(Duration::ZERO).await?;
-            Ok((staged, store(&spilled).await?, left))
+        let open = async |cluster: &str| {
+            let store = store(cluster).await?;
+            let left: Vec<_> = store.list().try_collect().await?;
+            store.sweep_unfinished(Duration::ZERO).await?;
+            Ok((store, left))
         };
-        let (staged, spilled, mut left) = open.await.map_err(|error: SegmentError| unusable(&error))?;
+        let (staged, mut left) = open(cluster).await.map_err(|error: SegmentError| unusable(&error))?;
+        let (spilled, left_spilled) = open(&spilled).await.map_err(|error: SegmentError| unusable(&error))?;
         let mut saved = SavedStaging::inherit(state)?;
         let id = id(&config.folder.join("id"), saved.folder_id()).map_err(|error| unusable(&error))?;
         saved.save_folder_id(&id);
@@ -96,6 +102,7 @@ impl StagingDisk {
             spilled,
             left,
             inherited,
+            left_spilled,
             missing,
             count,
             saved,
@@ -153,15 +160,19 @@ fn id(path: &Path, inherited: Option<&str>) -> io::Result<String> {
     Ok(id)
 }
 
-fn lock(config: &Staging, spilled: &str) -> io::Result<File> {
+fn lock(config: &Staging) -> io::Result<File> {
     fs::create_dir_all(&config.folder)?;
     let lock = crate::folder_lock::acquire(&config.folder)?;
     // Staged bytes exist nowhere else, so an unknown folder is left as it is.
     if let Some(why) = crate::folder_version::unknown(&config.folder, Format::StagingFolder)? {
         return Err(io::Error::other(format!("{why}; mount it once with the Pando that wrote it, or name another")));
     }
-    match fs::remove_dir_all(config.folder.join(spilled)) {
+    Ok(lock)
+}
+
+fn remove_folder(folder: &Path) -> io::Result<()> {
+    match fs::remove_dir_all(folder) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(lock),
+        _ => Ok(()),
     }
 }

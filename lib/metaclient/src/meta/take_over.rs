@@ -68,7 +68,7 @@ impl Meta {
         let request = KeepAlive { shard: ShardId(0), session: session.id };
         match connection.call(ROOT_SLOT, request, connection.deadline()).await {
             Err(error) if error.kind == ErrorKind::Stale => {
-                tracing::error!(session = %session.id, "the session has expired; locked and unlinked files get EIO");
+                tracing::warn!(session = %session.id, "the session has expired while the mount had no worker");
                 return Ok(());
             }
             answer => answer?,

@@ -9,12 +9,13 @@ use std::fs::File;
 use std::io;
 use std::sync::atomic::{Ordering, compiler_fence};
 
-use memmap2::{MmapMut, UncheckedAdvice};
-use nix::unistd::{SysconfVar, sysconf};
+use memmap2::{MmapMut, MmapOptions};
 
 // The offsets of the fields at the start of the file.
 const IS_INCOMPLETE: usize = 0;
 const OWNERS: usize = 4;
+/// One more than the crashes before the first successor that has not served yet; else 0.
+const FIRST_ATTEMPT: usize = 8;
 const FIRST_CELL: usize = 32;
 
 // The offsets of the fields in a cell.
@@ -32,8 +33,6 @@ const CONTENT: usize = 16;
 const FREE: u8 = 0;
 const SIZE_CLASS_MIN: u8 = 5;
 const SIZE_CLASSES: u8 = 32;
-/// Free cells from this size class on give their memory back. They hold handed-over buffers.
-const SIZE_CLASS_LARGE: u8 = 19;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct CellOffset(usize);
@@ -51,9 +50,12 @@ fn damaged() -> io::Error {
 }
 
 impl Arena {
-    pub(super) fn map(file: &File) -> io::Result<Arena> {
-        // SAFETY: the file has no name, and one process at a time uses it. Its size never changes.
-        let memory = unsafe { MmapMut::map_mut(file) }?;
+    /// Uses at most the first `bytes_max` of the file.
+    pub(super) fn map(file: &File, bytes_max: u64) -> io::Result<Arena> {
+        let length = file.metadata()?.len().min(bytes_max) as usize;
+        // SAFETY: the file has no name, one process at a time uses it, and it never gets shorter
+        // than this.
+        let memory = unsafe { MmapOptions::new().len(length).map_mut(file) }?;
         if memory.len() < FIRST_CELL || u32::try_from(memory.len()).is_err() {
             return Err(damaged());
         }
@@ -123,6 +125,18 @@ impl Arena {
         before as u64
     }
 
+    /// The successors that have crashed since a process last served. `crashes` counts all crashes.
+    pub(super) fn count_failed_successors(&mut self, crashes: u64) -> u64 {
+        if self.number(FIRST_ATTEMPT) == 0 {
+            self.set_number(FIRST_ATTEMPT, crashes as usize + 1);
+        }
+        (crashes + 1).saturating_sub(self.number(FIRST_ATTEMPT) as u64)
+    }
+
+    pub(super) fn note_serving(&mut self) {
+        self.set_number(FIRST_ATTEMPT, 0);
+    }
+
     pub(super) fn content(&self, CellOffset(at): CellOffset) -> &[u8] {
         &self.memory[at + CONTENT..][..self.number(at + LENGTH)]
     }
@@ -173,18 +187,6 @@ impl Arena {
     pub(super) fn free(&mut self, cell: CellOffset) {
         self.publish(cell.0 + KIND, FREE);
         self.list_as_free(cell);
-        let class = self.memory[cell.0 + SIZE_CLASS];
-        if class >= SIZE_CLASS_LARGE {
-            self.release_pages(cell.0 + CONTENT, cell.0 + (1 << class));
-        }
-    }
-
-    fn release_pages(&mut self, from: usize, to: usize) {
-        let Ok(Some(page_bytes)) = sysconf(SysconfVar::PAGE_SIZE) else { return };
-        let from = from.next_multiple_of(page_bytes as usize);
-        let to = to - to % page_bytes as usize;
-        // SAFETY: these whole pages lie in the content of a free cell, to which nothing refers.
-        unsafe { self.memory.unchecked_advise_range(UncheckedAdvice::Remove, from, to - from) }.ok();
     }
 
     fn list_as_free(&mut self, cell: CellOffset) {
@@ -222,12 +224,12 @@ mod tests {
     fn small_arena() -> (File, Arena) {
         let file = File::from(memfd_create("test", MFdFlags::MFD_CLOEXEC).unwrap());
         file.set_len(256).unwrap();
-        let arena = Arena::map(&file).unwrap();
+        let arena = Arena::map(&file, 256).unwrap();
         (file, arena)
     }
 
     fn contents(file: &File) -> io::Result<Vec<Vec<u8>>> {
-        let mut arena = Arena::map(file)?;
+        let mut arena = Arena::map(file, 256)?;
         Ok(arena.recover()?.into_values().flatten().map(|cell| arena.content(cell).to_vec()).collect())
     }
 

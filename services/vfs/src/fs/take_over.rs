@@ -69,16 +69,17 @@ impl Vfs {
 
         let locking = self.ledger.inherit()?;
         let mut handles = state.inherit::<SavedHandle>()?;
-        for (saved, record) in &mut handles {
+        for (saved, _) in &mut handles {
             saved.handle.directory = self.inodes.parent(saved.handle.inode);
-            if !self.client.continues_session() && locking.contains(&saved.handle.id.0) {
-                self.mark_broken(saved, record);
-            }
         }
         self.start_caching().await?;
         let changes = self.client.take_over(handles.iter().map(|(saved, _)| saved.handle).collect()).await?;
         self.repeats.inherit(state, changes)?;
         for (saved, record) in handles {
+            let InheritedHandle { id, inode, .. } = saved.handle;
+            if !self.client.continues_session() && locking.contains(&id.0) && self.client.locks().has_lost(inode) {
+                self.client.break_handle(id);
+            }
             self.restore_handle(saved, record);
         }
 

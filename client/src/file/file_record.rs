@@ -1,0 +1,193 @@
+//! Saves what a successor needs of one open file, after each step of its state machine.
+//!
+//! Not here: reading the records (`take_over.rs`).
+
+use pando_metaclient::mount_state::{MountState, Saved, StateKind, StateRecord};
+use pando_types::InodeId;
+use serde::{Deserialize, Serialize};
+
+use crate::file::part_records::{InheritedParts, PartList, PartRecords};
+use crate::file::state::FileState;
+use crate::file::state::buffered::ChangesHeader;
+use crate::file::state::phase::{AcceptedAppend, Fencing};
+use crate::file::state::uncommitted::{StoredChanges, UncommittedSummary};
+
+/// What a successor learns of a file with uncommitted changes.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct UncommittedFile {
+    pub(crate) inode: InodeId,
+    pub(crate) summary: UncommittedSummary,
+    pub(crate) changes: SavedChanges,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) enum SavedChanges {
+    Missing,
+    /// For a hand-over. Release 0.3.0 knows only the variants up to this one.
+    Stored(StoredChanges),
+    Buffered(ChangesHeader, PartList),
+}
+
+impl Saved for UncommittedFile {
+    const KIND: StateKind = StateKind::UncommittedFile;
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct SavedFencing(pub(crate) InodeId, pub(crate) Fencing);
+
+impl Saved for SavedFencing {
+    const KIND: StateKind = StateKind::Fencing;
+}
+
+/// See [`FileState::version_of_pages`].
+#[derive(Serialize, Deserialize)]
+pub(crate) struct SavedPages(pub(crate) InodeId, pub(crate) u64);
+
+impl Saved for SavedPages {
+    const KIND: StateKind = StateKind::MappedPages;
+}
+
+impl Saved for AcceptedAppend {
+    const KIND: StateKind = StateKind::Append;
+}
+
+/// The fields are dropped in their order, so a crash never finds changes without their parts.
+pub(super) struct FileRecord {
+    inode: InodeId,
+    mount_state: MountState,
+    mode: RecordMode,
+    record: StateRecord,
+    summary: Option<UncommittedSummary>,
+    header: Option<ChangesHeader>,
+    parts: PartRecords,
+    fencing_record: StateRecord,
+    fencing: Option<Fencing>,
+    pages_record: StateRecord,
+    version_of_pages: Option<u64>,
+    append_record: StateRecord,
+    last_append: Option<AcceptedAppend>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RecordMode {
+    /// The record follows each step.
+    Current,
+    /// It has stored changes, which an older release can take back. A new summary ends that.
+    Inherited,
+    /// It has stored changes, and nothing is written or committed.
+    HandedOver,
+}
+
+impl FileRecord {
+    pub(super) fn new(inode: InodeId, mount_state: MountState) -> FileRecord {
+        FileRecord {
+            inode,
+            parts: PartRecords::new(&mount_state),
+            mount_state,
+            mode: RecordMode::Current,
+            record: StateRecord::default(),
+            summary: None,
+            header: None,
+            fencing_record: StateRecord::default(),
+            fencing: None,
+            pages_record: StateRecord::default(),
+            version_of_pages: None,
+            append_record: StateRecord::default(),
+            last_append: None,
+        }
+    }
+
+    pub(super) fn save_step(&mut self, state: &mut FileState) {
+        let has_new_parts = self.parts.add_changed(&self.mount_state, self.inode, state);
+        // A successor must never find changes without their fence.
+        if let fencing @ Some(_) = state.fencing_to_save() {
+            self.save_fencing(fencing);
+        }
+        self.save_pages(state.version_of_pages());
+        let summary = state.uncommitted();
+        if self.mode == RecordMode::Inherited && summary != self.summary {
+            self.mode = RecordMode::Current;
+        }
+        if self.mode == RecordMode::Current {
+            let header = state.changes_header();
+            if has_new_parts || summary != self.summary || header != self.header {
+                self.save_changes(summary, header);
+            }
+        }
+        self.parts.remove_outdated();
+        self.save_fencing(state.fencing_to_save());
+        // Until here, only the header names this append.
+        if let Some(append) = state.last_append()
+            && self.last_append.replace(append) != Some(append)
+        {
+            self.mount_state.save(&mut self.append_record, || append);
+        }
+    }
+
+    fn save_changes(&mut self, summary: Option<UncommittedSummary>, header: Option<ChangesHeader>) {
+        let buffered = header.clone().zip(self.parts.list());
+        self.header = header;
+        self.save(
+            summary,
+            buffered.map_or(SavedChanges::Missing, |(header, parts)| SavedChanges::Buffered(header, parts)),
+        );
+    }
+
+    fn save(&mut self, summary: Option<UncommittedSummary>, changes: SavedChanges) {
+        self.summary = summary;
+        let inode = self.inode;
+        match summary {
+            Some(summary) => self.mount_state.save(&mut self.record, || UncommittedFile { inode, summary, changes }),
+            None => std::mem::take(&mut self.record).remove_at_once(),
+        }
+    }
+
+    fn save_fencing(&mut self, fencing: Option<Fencing>) {
+        if std::mem::replace(&mut self.fencing, fencing) != fencing {
+            match fencing {
+                Some(fencing) => self.mount_state.save(&mut self.fencing_record, || SavedFencing(self.inode, fencing)),
+                None => self.fencing_record.remove(),
+            }
+        }
+    }
+
+    fn save_pages(&mut self, version: Option<u64>) {
+        if std::mem::replace(&mut self.version_of_pages, version) != version
+            && let Some(version) = version
+        {
+            self.mount_state.save(&mut self.pages_record, || SavedPages(self.inode, version));
+        }
+    }
+
+    /// Whether a successor would get all changes that this process could still commit.
+    pub(super) fn has_all_changes(&self) -> bool {
+        self.header.is_none() || self.parts.list().is_some()
+    }
+
+    /// Returns false unless all bytes are stored.
+    pub(super) fn save_stored_changes(&mut self, state: &FileState) -> bool {
+        let Some(stored) = state.stored_changes() else { return false };
+        self.save(state.uncommitted(), SavedChanges::Stored(stored));
+        self.mode = RecordMode::HandedOver;
+        true
+    }
+
+    pub(super) fn withdraw_stored_changes(&mut self, state: &FileState) {
+        if std::mem::replace(&mut self.mode, RecordMode::Current) != RecordMode::Current {
+            self.save_changes(state.uncommitted(), state.changes_header());
+        }
+    }
+
+    /// Takes the record of a predecessor's stored changes, which `state` has now.
+    pub(super) fn inherit_stored(&mut self, record: StateRecord, state: &FileState) {
+        self.record = record;
+        self.summary = state.uncommitted();
+        self.mode = RecordMode::Inherited;
+    }
+
+    /// Takes the records of a predecessor's buffered changes. The next step replaces them.
+    pub(super) fn inherit_buffered(&mut self, record: StateRecord, parts: InheritedParts) {
+        self.record = record;
+        self.parts.supersede(parts);
+    }
+}

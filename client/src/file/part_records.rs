@@ -1,0 +1,126 @@
+//! Keeps the parts of a file's buffered changes in the memory that outlives this process.
+//!
+//! A step adds records, then saves a [`PartList`] in the file's own record, then removes records.
+//! Not here: their meaning (`state/buffered.rs`).
+//! Invariants: one store makes a step visible. What a visible part names is not freed.
+
+use std::collections::BTreeMap;
+
+use pando_metaclient::mount_state::{MountState, Saved, StateKind, StateRecord};
+use pando_types::InodeId;
+use serde::{Deserialize, Serialize};
+
+use crate::file::state::FileState;
+use crate::file::state::buffered::{ChangePart, PartHolds, PartKey, PartUpdate};
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct SavedPart {
+    pub(crate) inode: InodeId,
+    number: u64,
+    part: ChangePart,
+}
+
+impl Saved for SavedPart {
+    const KIND: StateKind = StateKind::UncommittedPart;
+}
+
+/// Says which of a file's records count.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct PartList {
+    /// Those from this number on belong to a step that has not ended.
+    end: u64,
+    /// These may still exist, in ascending order.
+    outdated: Vec<u64>,
+    count: usize,
+}
+
+struct PartRecord {
+    number: u64,
+    record: StateRecord,
+    _holds: PartHolds,
+}
+
+/// The records of one file.
+pub(crate) struct PartRecords {
+    /// `None` for a part whose bytes end with this process.
+    current: BTreeMap<PartKey, Option<PartRecord>>,
+    private_count: usize,
+    outdated: Vec<PartRecord>,
+    next_number: u64,
+}
+
+impl PartRecords {
+    pub(crate) fn new(state: &MountState) -> PartRecords {
+        PartRecords {
+            current: BTreeMap::new(),
+            private_count: 0,
+            outdated: Vec::new(),
+            next_number: state.first_number(),
+        }
+    }
+
+    /// Adds a record for each part that a step has changed. Returns whether there was any.
+    pub(crate) fn add_changed(&mut self, mount_state: &MountState, inode: InodeId, state: &mut FileState) -> bool {
+        let changed = state.take_changed_parts();
+        for &key in &changed {
+            let old = match state.part(key) {
+                PartUpdate::Removed => self.current.remove(&key),
+                PartUpdate::Private => {
+                    self.private_count += 1;
+                    self.current.insert(key, None)
+                }
+                PartUpdate::Shared(part, _holds) => {
+                    let number = self.next_number;
+                    self.next_number += 1;
+                    let record = mount_state.add(|| SavedPart { inode, number, part });
+                    self.current.insert(key, Some(PartRecord { number, record, _holds }))
+                }
+            };
+            match old {
+                Some(Some(old)) => self.outdated.push(old),
+                Some(None) => self.private_count -= 1,
+                None => {}
+            }
+        }
+        !changed.is_empty()
+    }
+
+    /// Keeps the valid records of a predecessor until this process has saved its own.
+    pub(crate) fn supersede(&mut self, inherited: InheritedParts) {
+        let hold = |(number, record)| PartRecord { number, record, _holds: PartHolds::default() };
+        self.outdated.extend(inherited.0.into_iter().map(hold));
+    }
+
+    /// `None` if a successor would lack some bytes.
+    pub(crate) fn list(&self) -> Option<PartList> {
+        let mut outdated = Vec::from_iter(self.outdated.iter().map(|part| part.number));
+        outdated.sort_unstable();
+        (self.private_count == 0).then_some(PartList { end: self.next_number, outdated, count: self.current.len() })
+    }
+
+    /// Call it once the list is saved.
+    pub(crate) fn remove_outdated(&mut self) {
+        self.outdated.drain(..).for_each(|part| part.record.remove_at_once());
+    }
+}
+
+/// The valid records of a predecessor's file, with their numbers.
+#[derive(Default)]
+pub(crate) struct InheritedParts(Vec<(u64, StateRecord)>);
+
+impl PartList {
+    /// Removes the other records, because no later list names them. `None` if a part is missing.
+    pub(crate) fn select(&self, saved: Vec<(SavedPart, StateRecord)>) -> Option<(Vec<ChangePart>, InheritedParts)> {
+        let mut parts = Vec::new();
+        let mut records = InheritedParts::default();
+        for (SavedPart { number, part, .. }, record) in saved {
+            if number < self.end && self.outdated.binary_search(&number).is_err() {
+                parts.push(part);
+                records.0.push((number, record));
+            } else {
+                record.remove_at_once();
+            }
+        }
+        (parts.len() == self.count).then_some((parts, records))
+    }
+}

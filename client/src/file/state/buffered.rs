@@ -1,0 +1,302 @@
+//! Describes a file's buffered changes to a successor, and restores them there.
+//!
+//! The changes are a header, and a part for each dirty page and each sealed piece. A part only
+//! names its bytes, which are in a write buffer or in a segment.
+//! Not here: their records (`file/part_records.rs`).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use pando_metaclient::mount_state::{CellAddress, CellHold, WriteBuffers};
+use pando_types::{Attr, FileKind, InodeId, SegmentId, Timestamp};
+use serde::{Deserialize, Serialize};
+
+use crate::file::receipt::CommitReceipt;
+use crate::file::state::FileState;
+use crate::file::state::dirty::{ByteRun, Page};
+use crate::file::state::pending::PendingChange;
+use crate::file::state::phase::{AcceptedAppend, ActiveCommit, CommitPhase, WrittenText};
+use crate::file::state::sealed::{BlockPiece, BlockStatus, SealedBlock, StoredPiece};
+use crate::memory::budget::Budget;
+use crate::segments::claims::SegmentClaim;
+
+/// All of a file's changes but their bytes.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ChangesHeader {
+    /// The committed size and version that the changes apply to.
+    size: u64,
+    version: u64,
+    /// The changes of the active commit, and its last block.
+    active: Option<(PendingChange, u64)>,
+    pending: PendingChange,
+    sequence: u64,
+    base_version: u64,
+    is_guarded: bool,
+    is_shared: bool,
+    is_log: bool,
+    version_at_close: Option<u64>,
+    pub(crate) last_append: Option<AcceptedAppend>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum PartKey {
+    /// By its number.
+    Page(u64),
+    /// By its offset.
+    Piece(u64),
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) enum ChangePart {
+    Page {
+        number: u64,
+        start: u64,
+        cell: CellAddress,
+        length: usize,
+        written: Vec<(u64, u64)>,
+    },
+    BufferedPiece {
+        sequence: u64,
+        offset: u64,
+        runs: Vec<BufferedRun>,
+    },
+    /// Its segment is on the staging disk, or has just been uploaded from there.
+    SpilledPiece(StoredPiece),
+    StoredPiece(StoredPiece),
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct BufferedRun {
+    cell: CellAddress,
+    at: usize,
+    length: usize,
+}
+
+/// What must stay while a record names it.
+#[derive(Default)]
+pub(crate) struct PartHolds {
+    _cells: Vec<CellHold>,
+    _block: Option<Arc<SealedBlock>>,
+}
+
+/// A part after a step.
+pub(crate) enum PartUpdate {
+    Removed,
+    /// Its bytes end with this process.
+    Private,
+    Shared(ChangePart, PartHolds),
+}
+
+/// What a successor needs beside the header and the parts.
+pub(crate) struct RestoreContext<'a> {
+    pub(crate) receipt: Option<CommitReceipt>,
+    pub(crate) claims: &'a mut BTreeMap<SegmentId, SegmentClaim>,
+    pub(crate) budget: &'a Arc<Budget>,
+    pub(crate) buffers: &'a WriteBuffers,
+}
+
+impl FileState {
+    pub(crate) fn use_buffers(&mut self, buffers: WriteBuffers) {
+        self.dirty.use_buffers(buffers);
+    }
+
+    /// The parts that have changed since the last call.
+    pub(crate) fn take_changed_parts(&mut self) -> Vec<PartKey> {
+        let pages = self.dirty.changed.drain(..).map(PartKey::Page);
+        let mut keys = Vec::from_iter(pages.chain(self.sealed.changed.drain(..).map(PartKey::Piece)));
+        keys.sort_unstable();
+        keys.dedup();
+        keys
+    }
+
+    /// For a client without a successor.
+    pub(crate) fn forget_changed_parts(&mut self) {
+        self.dirty.changed.clear();
+        self.sealed.changed.clear();
+    }
+
+    /// Call it when a block has left the memory. Its buffers are free after this step.
+    pub(crate) fn note_moved(&mut self, block: &SealedBlock) {
+        self.sealed.note_moved(block.sequence);
+    }
+
+    pub(crate) fn part(&self, key: PartKey) -> PartUpdate {
+        let shared = match key {
+            PartKey::Page(number) => self.dirty.page(number).map(|page| self.part_of_page(number, page)),
+            PartKey::Piece(offset) => self.sealed.piece_at(offset).map(part_of_piece),
+        };
+        match shared {
+            None => PartUpdate::Removed,
+            Some(None) => PartUpdate::Private,
+            Some(Some((part, holds))) => PartUpdate::Shared(part, holds),
+        }
+    }
+
+    fn part_of_page(&self, number: u64, page: &Page) -> Option<(ChangePart, PartHolds)> {
+        let cell = page.data.hold()?;
+        let written = self.dirty.written_in(number);
+        let part =
+            ChangePart::Page { number, start: page.start, cell: cell.address(), length: page.data.len(), written };
+        Some((part, PartHolds { _cells: vec![cell], _block: None }))
+    }
+
+    /// `None` if a successor has nothing to continue.
+    pub(crate) fn changes_header(&self) -> Option<ChangesHeader> {
+        if self.is_clean() || self.is_lost() || self.is_abandoned {
+            return None;
+        }
+        Some(ChangesHeader {
+            size: self.attr.size,
+            version: self.attr.version,
+            active: self.active.as_ref().map(|active| (active.pending.clone(), active.sequence)),
+            pending: self.pending.clone(),
+            sequence: self.sequence,
+            base_version: self.lease.base_version,
+            is_guarded: self.lease.is_guarded,
+            is_shared: self.lease.is_shared,
+            is_log: self.lease.text == WrittenText::WholeLines,
+            version_at_close: self.version_at_close,
+            last_append: self.last_append,
+        })
+    }
+
+    pub(crate) fn last_append(&self) -> Option<AcceptedAppend> {
+        self.last_append
+    }
+
+    /// Names the request of the append that follows in this step.
+    pub(crate) fn set_last_append(&mut self, append: AcceptedAppend) {
+        self.last_append = Some(append);
+    }
+
+    /// Continues the changes of a predecessor. A commit that it had sent becomes an unanswered one.
+    /// `None` if a buffer is gone.
+    pub(crate) fn restore(
+        mut self,
+        header: ChangesHeader,
+        parts: Vec<ChangePart>,
+        mut context: RestoreContext<'_>,
+    ) -> Option<FileState> {
+        assert!(self.is_clean() && self.attr == header.attr(self.inode), "the state was just made from this header");
+        self.restore_parts(parts, &mut context)?;
+        self.sequence = header.sequence;
+        match (header.active, context.receipt) {
+            (Some((pending, sequence)), Some(receipt)) => {
+                for block in self.sealed_blocks() {
+                    if block.sequence <= sequence && block.status() == BlockStatus::Stored {
+                        block.mark_commit_sent();
+                    }
+                }
+                self.active = Some(ActiveCommit { pending, sequence, phase: CommitPhase::Unanswered(receipt) });
+                self.pending = header.pending;
+            }
+            (Some((unsent, _)), None) => {
+                self.pending = unsent;
+                self.pending.merge(header.pending);
+            }
+            (None, _) => self.pending = header.pending,
+        }
+        self.lease.base_version = header.base_version;
+        self.lease.is_guarded = header.is_guarded;
+        self.lease.is_shared = header.is_shared;
+        self.lease.text = if header.is_log { WrittenText::WholeLines } else { WrittenText::OpenLine };
+        self.version_at_close = header.version_at_close;
+        Some(self)
+    }
+
+    fn restore_parts(&mut self, parts: Vec<ChangePart>, context: &mut RestoreContext<'_>) -> Option<()> {
+        let mut buffered: BTreeMap<u64, Vec<(u64, BufferedRun)>> = BTreeMap::new();
+        let mut stored = BTreeMap::new();
+        for part in parts {
+            match part {
+                ChangePart::Page { number, start, cell, length, written } => {
+                    let page = Page { start, data: context.buffers.inherit(cell, length)? };
+                    self.dirty.inherit(number, page, &written, context.budget);
+                }
+                ChangePart::BufferedPiece { sequence, mut offset, runs } => {
+                    for run in runs {
+                        let end = offset + run.length as u64;
+                        buffered.entry(sequence).or_default().push((std::mem::replace(&mut offset, end), run));
+                    }
+                }
+                ChangePart::SpilledPiece(piece) => {
+                    let piece = piece.restore(&mut stored, context.claims);
+                    piece.block.advance(&[BlockStatus::Stored], BlockStatus::Failed);
+                    self.sealed.put(piece);
+                }
+                ChangePart::StoredPiece(piece) => self.sealed.put(piece.restore(&mut stored, context.claims)),
+            }
+        }
+        for (sequence, runs) in buffered {
+            self.sealed.insert(&restore_block(sequence, runs, context)?);
+        }
+        Some(())
+    }
+}
+
+fn part_of_piece(piece: &BlockPiece) -> Option<(ChangePart, PartHolds)> {
+    let block = &piece.block;
+    let Some(runs) = block.runs_in(piece.at, piece.length) else {
+        // In this order: an upload may end meanwhile, and only then changes the location.
+        let is_stored = block.status() == BlockStatus::Stored;
+        let stored = piece.as_stored().expect("a block is in memory or in a segment");
+        let part = if is_stored { ChangePart::StoredPiece(stored) } else { ChangePart::SpilledPiece(stored) };
+        return Some((part, PartHolds { _cells: Vec::new(), _block: Some(block.clone()) }));
+    };
+    let mut cells = Vec::with_capacity(runs.len());
+    let mut buffered = Vec::with_capacity(runs.len());
+    for run in runs {
+        let (cell, at) = run.cell?;
+        buffered.push(BufferedRun { cell: cell.address(), at, length: run.data.len() });
+        cells.push(cell);
+    }
+    let part = ChangePart::BufferedPiece { sequence: block.sequence, offset: piece.offset, runs: buffered };
+    Some((part, PartHolds { _cells: cells, _block: None }))
+}
+
+/// Makes a block of what is left of a predecessor's. Each run comes with its offset in the file.
+fn restore_block(
+    sequence: u64,
+    mut saved: Vec<(u64, BufferedRun)>,
+    context: &RestoreContext<'_>,
+) -> Option<Arc<SealedBlock>> {
+    saved.sort_unstable_by_key(|(offset, _)| *offset);
+    let mut lengths: BTreeMap<CellAddress, usize> = BTreeMap::new();
+    for (_, run) in &saved {
+        let length = lengths.entry(run.cell).or_default();
+        *length = (run.at + run.length).max(*length);
+    }
+    let mut bytes = 0;
+    let mut cells = BTreeMap::new();
+    for (address, length) in lengths {
+        let buffer = context.buffers.inherit(address, length)?;
+        bytes += buffer.capacity() as u64;
+        let cell = buffer.hold().map(|cell| (cell, 0));
+        cells.insert(address, ByteRun { offset: 0, data: buffer.freeze(), cell });
+    }
+    let runs = saved
+        .iter()
+        .map(|(offset, run)| ByteRun { offset: *offset, ..cells[&run.cell].slice(run.at, run.at + run.length) });
+    Some(SealedBlock::new(sequence, runs.collect(), context.budget.overdraw(bytes)))
+}
+
+impl ChangesHeader {
+    /// Stands in for the committed attributes until the shard has sent them. No program sees it.
+    pub(crate) fn attr(&self, inode: InodeId) -> Attr {
+        Attr {
+            inode,
+            kind: FileKind::File,
+            mode: 0,
+            nlink: 1,
+            uid: 0,
+            gid: 0,
+            rdev: 0,
+            size: self.size,
+            allocated: 0,
+            atime: Timestamp(0),
+            mtime: Timestamp(0),
+            ctime: Timestamp(0),
+            version: self.version,
+        }
+    }
+}

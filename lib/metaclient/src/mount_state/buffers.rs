@@ -1,0 +1,354 @@
+//! The memory for written data. It follows the records in the state's file, so it outlives a crash.
+//!
+//! Not here: which cells are free (`cells.rs`), and the records that name the cells.
+//! Invariants: a cell has one owner. Nobody writes a cell after it is frozen.
+
+use std::fs::File;
+use std::io;
+use std::ops::Deref;
+use std::ptr::NonNull;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use memmap2::{Advice, MmapOptions, MmapRaw, UncheckedAdvice};
+use parking_lot::Mutex;
+
+use super::cells::{CellAddress, CellTable, SLOT_BYTES};
+
+/// The file grows by this many slots, which are one mapping.
+const EXTENT_SLOTS: u32 = 1024;
+const EXTENT_BYTES: u64 = EXTENT_SLOTS as u64 * SLOT_BYTES as u64;
+
+/// Gives out write buffers. Clones share their memory. The default takes it from the heap.
+#[derive(Clone, Default)]
+pub struct WriteBuffers(Option<Arc<SharedBuffers>>);
+
+struct SharedBuffers {
+    file: File,
+    /// Where the first extent begins in the file.
+    start: u64,
+    /// The limit of the process for the size of a file.
+    file_bytes_max: u64,
+    pool: Mutex<BufferPool>,
+}
+
+#[derive(Default)]
+struct BufferPool {
+    extents: Vec<MmapRaw>,
+    cells: CellTable,
+}
+
+/// Dropping it frees the cell.
+struct OwnedCell {
+    buffers: Arc<SharedBuffers>,
+    address: CellAddress,
+    memory: NonNull<u8>,
+}
+
+// SAFETY: the memory is accessed through one `WriteBuffer`, by the rules of its references.
+unsafe impl Send for OwnedCell {}
+// SAFETY: as above.
+unsafe impl Sync for OwnedCell {}
+
+/// Bytes with a fixed capacity.
+pub struct WriteBuffer(BufferMemory);
+
+enum BufferMemory {
+    Heap(Vec<u8>),
+    Shared { cell: Arc<OwnedCell>, length: usize },
+}
+
+/// Keeps a buffer's cell from being used again, while a record names it.
+#[derive(Clone)]
+pub struct CellHold(Arc<OwnedCell>);
+
+impl WriteBuffers {
+    /// Maps what predecessors have left beyond `start`. It stays in use until [`Self::free_left`].
+    pub(super) fn open(file: File, start: u64, file_bytes_max: u64) -> io::Result<WriteBuffers> {
+        let extents = file.metadata()?.len().saturating_sub(start) / EXTENT_BYTES;
+        let shared = SharedBuffers { file, start, file_bytes_max, pool: Mutex::default() };
+        for _ in 0..extents {
+            let mut pool = shared.pool.lock();
+            shared.map_extent(&mut pool)?;
+            pool.cells.add_left(EXTENT_SLOTS);
+        }
+        Ok(WriteBuffers(Some(Arc::new(shared))))
+    }
+
+    /// An empty buffer. `capacity` is a power of two from 512 to 64 KiB.
+    pub fn take(&self, capacity: usize) -> WriteBuffer {
+        WriteBuffer(match self.0.as_ref().and_then(|shared| shared.take_cell(capacity)) {
+            Some(cell) => BufferMemory::Shared { cell, length: 0 },
+            None => BufferMemory::Heap(Vec::with_capacity(capacity)),
+        })
+    }
+
+    /// A buffer that a predecessor has filled. `None` if it is gone, or has an owner already.
+    pub fn inherit(&self, address: CellAddress, length: usize) -> Option<WriteBuffer> {
+        let shared = self.0.as_ref()?;
+        let mut pool = shared.pool.lock();
+        if !pool.cells.take_left(address) {
+            return None;
+        }
+        let cell = shared.own(&pool, address);
+        drop(pool);
+        (length <= address.bytes()).then_some(WriteBuffer(BufferMemory::Shared { cell, length }))
+    }
+
+    /// Frees the predecessors' cells that nobody has inherited.
+    pub(super) fn free_left(&self) {
+        self.0.iter().for_each(|shared| shared.pool.lock().cells.free_left());
+    }
+
+    /// The memory that is kept for the next buffers.
+    pub fn idle_bytes(&self) -> u64 {
+        self.0.as_ref().map_or(0, |shared| shared.pool.lock().cells.idle_slots() as u64 * SLOT_BYTES as u64)
+    }
+
+    /// The idle memory that no buffer has needed since the last call.
+    pub fn take_unneeded_bytes(&self) -> u64 {
+        self.0.as_ref().map_or(0, |shared| shared.pool.lock().cells.take_unneeded() as u64 * SLOT_BYTES as u64)
+    }
+
+    /// Returns up to this much idle memory to the system. That takes about 0.3 s per GiB.
+    pub fn release(&self, bytes: u64) {
+        let Some(shared) = &self.0 else { return };
+        let mut slots = bytes.div_ceil(SLOT_BYTES as u64);
+        // The lock is free between two steps, so writers wait only for one.
+        while let released @ 1.. = shared.release_some(slots) {
+            slots -= released;
+        }
+    }
+
+    /// Cuts the buffers off the file, if none is in use. Release 0.3.0 opens no file with them.
+    pub fn remove_if_unused(&self) {
+        let Some(shared) = &self.0 else { return };
+        let mut pool = shared.pool.lock();
+        if !pool.extents.is_empty() && pool.cells.is_unused() && shared.file.set_len(shared.start).is_ok() {
+            *pool = BufferPool::default();
+        }
+    }
+}
+
+impl SharedBuffers {
+    fn take_cell(self: &Arc<Self>, bytes: usize) -> Option<Arc<OwnedCell>> {
+        let mut pool = self.pool.lock();
+        let taken = match pool.cells.take(bytes) {
+            Some(taken) => taken,
+            None => {
+                self.grow(&mut pool).ok()?;
+                pool.cells.take(bytes).expect("a new extent has free slots")
+            }
+        };
+        let cell = self.own(&pool, taken.address);
+        drop(pool);
+        if !taken.has_memory && bytes == SLOT_BYTES {
+            cell.populate();
+        }
+        Some(cell)
+    }
+
+    fn own(self: &Arc<Self>, pool: &BufferPool, address: CellAddress) -> Arc<OwnedCell> {
+        let (extent, offset) = pool.locate(address.slot());
+        let memory = NonNull::new(extent.as_mut_ptr().wrapping_add(offset + address.offset_in_slot()));
+        Arc::new(OwnedCell { buffers: self.clone(), address, memory: memory.expect("a mapping has an address") })
+    }
+
+    fn grow(&self, pool: &mut BufferPool) -> io::Result<()> {
+        let end = self.start + (pool.extents.len() as u64 + 1) * EXTENT_BYTES;
+        // Passing the limit would raise SIGXFSZ.
+        if end > self.file_bytes_max {
+            return Err(io::ErrorKind::FileTooLarge.into());
+        }
+        self.file.set_len(end)?;
+        self.map_extent(pool)?;
+        pool.cells.add_empty(EXTENT_SLOTS);
+        Ok(())
+    }
+
+    fn map_extent(&self, pool: &mut BufferPool) -> io::Result<()> {
+        let offset = self.start + pool.extents.len() as u64 * EXTENT_BYTES;
+        let extent = MmapOptions::new().offset(offset).len(EXTENT_BYTES as usize).map_raw(&self.file)?;
+        // A core dump would have the files of all users, and would fill the holes.
+        extent.advise(Advice::DontDump).ok();
+        pool.extents.push(extent);
+        Ok(())
+    }
+
+    /// Returns the number of released slots.
+    fn release_some(&self, slots_max: u64) -> u64 {
+        /// Half a millisecond.
+        const STEP_SLOTS: u32 = 32;
+        let mut pool = self.pool.lock();
+        let slots = pool.cells.empty_last_idle(slots_max.min(STEP_SLOTS.into()) as u32, EXTENT_SLOTS);
+        if !slots.is_empty() {
+            let (extent, offset) = pool.locate(slots.start);
+            // SAFETY: these slots have no cell, and the lock keeps them so.
+            unsafe { extent.unchecked_advise_range(UncheckedAdvice::Remove, offset, slots.len() * SLOT_BYTES) }.ok();
+        }
+        slots.len() as u64
+    }
+}
+
+impl BufferPool {
+    /// A slot's extent, and its offset there.
+    fn locate(&self, slot: u32) -> (&MmapRaw, usize) {
+        (&self.extents[(slot / EXTENT_SLOTS) as usize], (slot % EXTENT_SLOTS) as usize * SLOT_BYTES)
+    }
+}
+
+impl OwnedCell {
+    /// One call is cheaper than a fault for each page. Linux before 5.14 refuses it.
+    fn populate(&self) {
+        // SAFETY: the range is mapped, and this advice changes no content.
+        unsafe { nix::libc::madvise(self.memory.as_ptr().cast(), SLOT_BYTES, nix::libc::MADV_POPULATE_WRITE) };
+    }
+}
+
+impl Drop for OwnedCell {
+    fn drop(&mut self) {
+        self.buffers.pool.lock().cells.free(self.address);
+    }
+}
+
+impl WriteBuffer {
+    pub fn capacity(&self) -> usize {
+        match &self.0 {
+            BufferMemory::Heap(bytes) => bytes.capacity(),
+            BufferMemory::Shared { cell, .. } => cell.address.bytes(),
+        }
+    }
+
+    /// Writes within the capacity. A gap before `at` is filled with zeros.
+    pub fn put(&mut self, at: usize, data: &[u8]) {
+        let end = at + data.len();
+        assert!(end <= self.capacity(), "a buffer does not grow");
+        match &mut self.0 {
+            BufferMemory::Heap(bytes) => {
+                bytes.resize(at.max(bytes.len()), 0);
+                let overlap = data.len().min(bytes.len() - at);
+                bytes[at..at + overlap].copy_from_slice(&data[..overlap]);
+                bytes.extend_from_slice(&data[overlap..]);
+            }
+            BufferMemory::Shared { cell, length } => {
+                // SAFETY: the cell stays mapped while it is owned, and only `self` can reach it.
+                let memory = unsafe { std::slice::from_raw_parts_mut(cell.memory.as_ptr(), end) };
+                memory[at.min(*length)..at].fill(0);
+                memory[at..].copy_from_slice(data);
+                *length = end.max(*length);
+            }
+        }
+    }
+
+    /// `None` if the buffer ends with this process.
+    pub fn hold(&self) -> Option<CellHold> {
+        match &self.0 {
+            BufferMemory::Heap(_) => None,
+            BufferMemory::Shared { cell, .. } => Some(CellHold(cell.clone())),
+        }
+    }
+
+    pub fn freeze(self) -> Bytes {
+        match self.0 {
+            BufferMemory::Heap(bytes) => bytes.into(),
+            BufferMemory::Shared { .. } => Bytes::from_owner(self),
+        }
+    }
+}
+
+impl Deref for WriteBuffer {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        match &self.0 {
+            BufferMemory::Heap(bytes) => bytes,
+            // SAFETY: the cell stays mapped while it is owned, and `length` is within it.
+            BufferMemory::Shared { cell, length } => unsafe {
+                std::slice::from_raw_parts(cell.memory.as_ptr(), *length)
+            },
+        }
+    }
+}
+
+impl AsRef<[u8]> for WriteBuffer {
+    fn as_ref(&self) -> &[u8] {
+        self
+    }
+}
+
+impl CellHold {
+    pub fn address(&self) -> CellAddress {
+        self.0.address
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::MetadataExt;
+
+    use nix::sys::memfd::{MFdFlags, memfd_create};
+
+    use super::*;
+
+    fn new_file() -> File {
+        File::from(memfd_create("test", MFdFlags::MFD_CLOEXEC).unwrap())
+    }
+
+    fn open(file: &File) -> WriteBuffers {
+        WriteBuffers::open(file.try_clone().unwrap(), 0, u64::MAX).unwrap()
+    }
+
+    #[test]
+    fn successor_inherits_each_buffer_once() {
+        let file = new_file();
+        let mut buffer = open(&file).take(512);
+        buffer.put(2, b"kept");
+        let address = buffer.hold().unwrap().address();
+        let successor = open(&file);
+        successor.take(512).put(0, b"another buffer");
+        let inherited = successor.inherit(address, 6).unwrap();
+        assert!(successor.inherit(address, 6).is_none());
+        successor.free_left();
+        successor.release(u64::MAX);
+        assert_eq!(inherited.freeze(), "\0\0kept");
+    }
+
+    #[test]
+    fn reused_cell_shows_no_earlier_bytes_and_a_held_one_is_not_reused() {
+        let buffers = open(&new_file());
+        let mut first = buffers.take(1024);
+        first.put(0, b"secret");
+        let hold = first.hold().unwrap();
+        let address = hold.address();
+        drop(first);
+        assert_ne!(buffers.take(1024).hold().unwrap().address(), address);
+        drop(hold);
+        let mut second = buffers.take(1024);
+        second.put(6, b"!");
+        assert_eq!((second.hold().unwrap().address(), &second[..]), (address, &b"\0\0\0\0\0\0!"[..]));
+    }
+
+    #[test]
+    fn memory_returns_to_the_system() {
+        let file = new_file();
+        let buffers = open(&file);
+        let mut all = Vec::from_iter((0..1500).map(|_| buffers.take(SLOT_BYTES)));
+        all.iter_mut().for_each(|buffer| buffer.put(SLOT_BYTES - 1, b"x"));
+        all.truncate(1);
+        assert_eq!([buffers.take_unneeded_bytes(), buffers.take_unneeded_bytes()], [0, buffers.idle_bytes()]);
+        buffers.release(buffers.idle_bytes());
+        buffers.remove_if_unused();
+        assert_eq!((file.metadata().unwrap().blocks() * 512, all[0][SLOT_BYTES - 1]), (SLOT_BYTES as u64, b'x'));
+        drop(all);
+        buffers.remove_if_unused();
+        assert_eq!(file.metadata().unwrap().len(), 0);
+        assert!(buffers.take(512).hold().is_some());
+    }
+
+    #[test]
+    fn buffers_come_from_the_heap_beyond_the_limit_of_a_file() {
+        let mut buffer = WriteBuffers::open(new_file(), 0, 1 << 20).unwrap().take(512);
+        buffer.put(1, b"heap");
+        assert!(buffer.hold().is_none() && buffer[..] == *b"\0heap");
+    }
+}
