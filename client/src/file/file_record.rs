@@ -2,6 +2,8 @@
 //!
 //! Not here: reading the records (`take_over.rs`).
 
+use std::borrow::Cow;
+
 use pando_metaclient::mount_state::{MountState, Saved, StateKind, StateRecord};
 use pando_types::InodeId;
 use serde::{Deserialize, Serialize};
@@ -14,21 +16,21 @@ use crate::file::state::uncommitted::{StoredChanges, UncommittedSummary};
 
 /// What a successor learns of a file with uncommitted changes.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct UncommittedFile {
+pub(crate) struct UncommittedFile<'a> {
     pub(crate) inode: InodeId,
     pub(crate) summary: UncommittedSummary,
-    pub(crate) changes: SavedChanges,
+    pub(crate) changes: SavedChanges<'a>,
 }
 
 #[derive(Serialize, Deserialize)]
-pub(crate) enum SavedChanges {
+pub(crate) enum SavedChanges<'a> {
     Missing,
     /// For a hand-over. Release 0.3.0 knows only the variants up to this one.
-    Stored(StoredChanges),
-    Buffered(ChangesHeader, PartList),
+    Stored(Box<StoredChanges>),
+    Buffered(Cow<'a, ChangesHeader>, PartList<'a>),
 }
 
-impl Saved for UncommittedFile {
+impl Saved for UncommittedFile<'_> {
     const KIND: StateKind = StateKind::UncommittedFile;
 }
 
@@ -65,7 +67,6 @@ pub(super) struct FileRecord {
     pages_record: StateRecord,
     version_of_pages: Option<u64>,
     append_record: StateRecord,
-    last_append: Option<AcceptedAppend>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -93,12 +94,22 @@ impl FileRecord {
             pages_record: StateRecord::default(),
             version_of_pages: None,
             append_record: StateRecord::default(),
-            last_append: None,
         }
     }
 
+    /// Whether a file that has had no record so far needs one.
+    pub(super) fn is_needed(state: &FileState) -> bool {
+        state.has_changed_parts()
+            || state.uncommitted().is_some()
+            || state.fencing_to_save().is_some()
+            || state.has_mapped_pages()
+    }
+
     pub(super) fn save_step(&mut self, state: &mut FileState) {
-        let has_new_parts = self.parts.add_changed(&self.mount_state, self.inode, state);
+        let has_new_parts = state.has_changed_parts();
+        if has_new_parts {
+            self.parts.update(&self.mount_state, self.inode, state);
+        }
         // A successor must never find changes without their fence.
         if let fencing @ Some(_) = state.fencing_to_save() {
             self.save_fencing(fencing);
@@ -111,34 +122,33 @@ impl FileRecord {
         if self.mode == RecordMode::Current {
             let header = state.changes_header();
             if has_new_parts || summary != self.summary || header != self.header {
-                self.save_changes(summary, header);
+                self.summary = summary;
+                self.header = header;
+                self.save_changes(state);
             }
         }
         self.parts.remove_outdated();
         self.save_fencing(state.fencing_to_save());
-        // Until here, only the header names this append.
-        if let Some(append) = state.last_append()
-            && self.last_append.replace(append) != Some(append)
-        {
-            self.mount_state.save(&mut self.append_record, || append);
-        }
     }
 
-    fn save_changes(&mut self, summary: Option<UncommittedSummary>, header: Option<ChangesHeader>) {
-        let buffered = header.clone().zip(self.parts.list());
-        self.header = header;
-        self.save(
-            summary,
-            buffered.map_or(SavedChanges::Missing, |(header, parts)| SavedChanges::Buffered(header, parts)),
-        );
-    }
-
-    fn save(&mut self, summary: Option<UncommittedSummary>, changes: SavedChanges) {
-        self.summary = summary;
+    fn save_changes(&mut self, state: &FileState) {
         let inode = self.inode;
-        match summary {
-            Some(summary) => self.mount_state.save(&mut self.record, || UncommittedFile { inode, summary, changes }),
-            None => std::mem::take(&mut self.record).remove_at_once(),
+        let Some(summary) = self.summary else {
+            // Until here, only the header has named it.
+            self.save_append(state);
+            return std::mem::take(&mut self.record).remove_at_once();
+        };
+        if let Some((header, parts)) = self.header.as_ref().zip(self.parts.list()) {
+            let changes = SavedChanges::Buffered(Cow::Borrowed(header), parts);
+            return self.mount_state.save(&mut self.record, || UncommittedFile { inode, summary, changes });
+        }
+        self.mount_state.save(&mut self.record, || UncommittedFile { inode, summary, changes: SavedChanges::Missing });
+        self.save_append(state);
+    }
+
+    fn save_append(&mut self, state: &FileState) {
+        if let Some(append) = state.last_append() {
+            self.mount_state.save(&mut self.append_record, || append);
         }
     }
 
@@ -167,14 +177,19 @@ impl FileRecord {
     /// Returns false unless all bytes are stored.
     pub(super) fn save_stored_changes(&mut self, state: &FileState) -> bool {
         let Some(stored) = state.stored_changes() else { return false };
-        self.save(state.uncommitted(), SavedChanges::Stored(stored));
+        if let Some(summary) = state.uncommitted() {
+            let saved = UncommittedFile { inode: self.inode, summary, changes: SavedChanges::Stored(Box::new(stored)) };
+            self.mount_state.save(&mut self.record, || saved);
+        }
         self.mode = RecordMode::HandedOver;
         true
     }
 
     pub(super) fn withdraw_stored_changes(&mut self, state: &FileState) {
         if std::mem::replace(&mut self.mode, RecordMode::Current) != RecordMode::Current {
-            self.save_changes(state.uncommitted(), state.changes_header());
+            self.summary = state.uncommitted();
+            self.header = state.changes_header();
+            self.save_changes(state);
         }
     }
 

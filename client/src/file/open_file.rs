@@ -54,8 +54,29 @@ pub(crate) struct OpenFile {
     /// The number of the client's files that have uncommitted changes.
     uncommitted: Arc<AtomicUsize>,
     losses: Arc<Losses>,
-    /// Locked after `state`. `None` after the last close, and in a client without a successor.
-    record: Mutex<Option<FileRecord>>,
+    /// Locked after `state`.
+    record: Mutex<RecordSlot>,
+}
+
+enum RecordSlot {
+    /// Most files are only read.
+    Unneeded(MountState),
+    Saved(Box<FileRecord>),
+    /// After the last close, and in a client without a successor.
+    Ended,
+}
+
+impl RecordSlot {
+    fn saved(&mut self) -> Option<&mut FileRecord> {
+        if let RecordSlot::Saved(record) = self { Some(record) } else { None }
+    }
+
+    fn begin(&mut self, inode: InodeId) -> &mut FileRecord {
+        if let RecordSlot::Unneeded(mount_state) = self {
+            *self = RecordSlot::Saved(Box::new(FileRecord::new(inode, std::mem::take(mount_state))));
+        }
+        self.saved().expect("the file is open, in a mount")
+    }
 }
 
 /// The copy of an open file in the local cache.
@@ -91,7 +112,11 @@ impl OpenFile {
             counted: AtomicBool::new(false),
             uncommitted,
             losses,
-            record: Mutex::new(mount_state.is_enabled().then(|| FileRecord::new(inode, mount_state))),
+            record: Mutex::new(if mount_state.is_enabled() {
+                RecordSlot::Unneeded(mount_state)
+            } else {
+                RecordSlot::Ended
+            }),
         }
     }
 
@@ -111,9 +136,10 @@ impl OpenFile {
                 false => self.uncommitted.fetch_sub(1, Ordering::Relaxed),
             };
         }
-        match self.record.lock().as_mut() {
-            Some(record) => record.save_step(&mut state),
-            None => state.forget_changed_parts(),
+        match &mut *self.record.lock() {
+            RecordSlot::Unneeded(_) if !FileRecord::is_needed(&state) => {}
+            RecordSlot::Ended => state.forget_changed_parts(),
+            slot => slot.begin(self.inode).save_step(&mut state),
         }
         result
     }
@@ -121,19 +147,19 @@ impl OpenFile {
     /// Keeps every other thread from the file. `None` if a successor would lack some of its bytes.
     pub(crate) fn freeze(&self) -> Option<MutexGuard<'_, FileState>> {
         let state = self.lock();
-        self.record.lock().as_ref().is_none_or(FileRecord::has_all_changes).then_some(state)
+        self.record.lock().saved().is_none_or(|record| record.has_all_changes()).then_some(state)
     }
 
     /// Saves the changes for a successor. Returns false unless all their bytes are stored. Nothing
     /// may be written or committed until [`Self::withdraw_stored_changes`].
     pub(crate) fn save_stored_changes(&self) -> bool {
         let state = self.lock();
-        self.record.lock().as_mut().is_none_or(|record| record.save_stored_changes(&state))
+        self.record.lock().saved().is_none_or(|record| record.save_stored_changes(&state))
     }
 
     pub(crate) fn withdraw_stored_changes(&self) {
         let state = self.lock();
-        self.record.lock().iter_mut().for_each(|record| record.withdraw_stored_changes(&state));
+        self.record.lock().saved().into_iter().for_each(|record| record.withdraw_stored_changes(&state));
     }
 
     /// Continues the stored changes of a predecessor. Its record stays until a commit begins, or
@@ -141,13 +167,13 @@ impl OpenFile {
     pub(crate) fn inherit_stored(&self, record: StateRecord, restore: impl FnOnce(&mut FileState)) {
         self.with(|state| {
             restore(state);
-            self.record.lock().as_mut().expect("a successor has records").inherit_stored(record, state);
+            self.record.lock().begin(self.inode).inherit_stored(record, state);
         });
     }
 
     /// Takes the records from which this file's state was restored, before its first step.
     pub(crate) fn inherit_buffered(&self, record: StateRecord, parts: InheritedParts) {
-        self.record.lock().as_mut().expect("a successor has records").inherit_buffered(record, parts);
+        self.record.lock().begin(self.inode).inherit_buffered(record, parts);
     }
 
     /// Adds the first page of the content map, which shows whether the file is imported.
@@ -183,7 +209,7 @@ impl OpenFile {
         } else if !self.is_clean() {
             self.with(|state| state.record_loss(state.last_failure()));
         }
-        *self.record.lock() = None;
+        *self.record.lock() = RecordSlot::Ended;
     }
 
     fn lock(&self) -> MutexGuard<'_, FileState> {

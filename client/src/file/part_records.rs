@@ -4,6 +4,7 @@
 //! Not here: their meaning (`state/buffered.rs`).
 //! Invariants: one store makes a step visible. What a visible part names is not freed.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use pando_metaclient::mount_state::{MountState, Saved, StateKind, StateRecord};
@@ -11,7 +12,7 @@ use pando_types::InodeId;
 use serde::{Deserialize, Serialize};
 
 use crate::file::state::FileState;
-use crate::file::state::buffered::{ChangePart, PartHolds, PartKey, PartUpdate};
+use crate::file::state::buffered::{ChangePart, PagePart, PartHolds, PartKey, PartUpdate};
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct SavedPart {
@@ -25,13 +26,14 @@ impl Saved for SavedPart {
 }
 
 /// Says which of a file's records count.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct PartList {
+#[derive(Serialize, Deserialize)]
+pub(crate) struct PartList<'a> {
     /// Those from this number on belong to a step that has not ended.
     end: u64,
     /// These may still exist, in ascending order.
     outdated: Vec<u64>,
     count: usize,
+    open_page: Option<Cow<'a, PagePart>>,
 }
 
 struct PartRecord {
@@ -41,33 +43,46 @@ struct PartRecord {
 }
 
 /// The records of one file.
+#[derive(Default)]
 pub(crate) struct PartRecords {
     /// `None` for a part whose bytes end with this process.
     current: BTreeMap<PartKey, Option<PartRecord>>,
     private_count: usize,
+    /// The page of the last small write. It stands in the list, so the next one adds no record.
+    open_page: Option<(PagePart, PartHolds)>,
     outdated: Vec<PartRecord>,
+    outdated_page: Option<PartHolds>,
     next_number: u64,
 }
 
 impl PartRecords {
     pub(crate) fn new(state: &MountState) -> PartRecords {
-        PartRecords {
-            current: BTreeMap::new(),
-            private_count: 0,
-            outdated: Vec::new(),
-            next_number: state.first_number(),
-        }
+        PartRecords { next_number: state.first_number(), ..PartRecords::default() }
     }
 
-    /// Adds a record for each part that a step has changed. Returns whether there was any.
-    pub(crate) fn add_changed(&mut self, mount_state: &MountState, inode: InodeId, state: &mut FileState) -> bool {
-        let changed = state.take_changed_parts();
-        for &key in &changed {
+    /// Follows the parts that a step has changed.
+    pub(crate) fn update(&mut self, mount_state: &MountState, inode: InodeId, state: &mut FileState) {
+        if self.open_page.as_mut().is_some_and(|(page, _)| state.take_change_within(page)) {
+            return;
+        }
+        let mut changed = state.take_changed_parts();
+        let only_key = if let [key] = changed[..] { Some(key) } else { None };
+        if let Some((page, holds)) = self.open_page.take() {
+            self.outdated_page = Some(holds);
+            if !changed.contains(&PartKey::Page(page.number)) {
+                changed.push(PartKey::Page(page.number));
+            }
+        }
+        for key in changed {
             let old = match state.part(key) {
                 PartUpdate::Removed => self.current.remove(&key),
                 PartUpdate::Private => {
                     self.private_count += 1;
                     self.current.insert(key, None)
+                }
+                PartUpdate::Shared(ChangePart::Page(page), holds) if only_key == Some(key) => {
+                    self.open_page = Some((page, holds));
+                    self.current.remove(&key)
                 }
                 PartUpdate::Shared(part, _holds) => {
                     let number = self.next_number;
@@ -82,7 +97,6 @@ impl PartRecords {
                 None => {}
             }
         }
-        !changed.is_empty()
     }
 
     /// Keeps the valid records of a predecessor until this process has saved its own.
@@ -92,15 +106,18 @@ impl PartRecords {
     }
 
     /// `None` if a successor would lack some bytes.
-    pub(crate) fn list(&self) -> Option<PartList> {
+    pub(crate) fn list(&self) -> Option<PartList<'_>> {
         let mut outdated = Vec::from_iter(self.outdated.iter().map(|part| part.number));
         outdated.sort_unstable();
-        (self.private_count == 0).then_some(PartList { end: self.next_number, outdated, count: self.current.len() })
+        let open_page = self.open_page.as_ref().map(|(page, _)| Cow::Borrowed(page));
+        let list = PartList { end: self.next_number, outdated, count: self.current.len(), open_page };
+        (self.private_count == 0).then_some(list)
     }
 
     /// Call it once the list is saved.
     pub(crate) fn remove_outdated(&mut self) {
         self.outdated.drain(..).for_each(|part| part.record.remove_at_once());
+        self.outdated_page = None;
     }
 }
 
@@ -108,9 +125,9 @@ impl PartRecords {
 #[derive(Default)]
 pub(crate) struct InheritedParts(Vec<(u64, StateRecord)>);
 
-impl PartList {
+impl PartList<'_> {
     /// Removes the other records, because no later list names them. `None` if a part is missing.
-    pub(crate) fn select(&self, saved: Vec<(SavedPart, StateRecord)>) -> Option<(Vec<ChangePart>, InheritedParts)> {
+    pub(crate) fn select(self, saved: Vec<(SavedPart, StateRecord)>) -> Option<(Vec<ChangePart>, InheritedParts)> {
         let mut parts = Vec::new();
         let mut records = InheritedParts::default();
         for (SavedPart { number, part, .. }, record) in saved {
@@ -121,6 +138,7 @@ impl PartList {
                 record.remove_at_once();
             }
         }
-        (parts.len() == self.count).then_some((parts, records))
+        parts.extend(self.open_page.map(|page| ChangePart::Page(page.into_owned())));
+        (records.0.len() == self.count).then_some((parts, records))
     }
 }

@@ -149,7 +149,7 @@ impl Files {
 
     async fn inherit_changes(
         &self,
-        (UncommittedFile { inode, summary, changes }, record): (UncommittedFile, StateRecord),
+        (UncommittedFile { inode, summary, changes }, record): (UncommittedFile<'_>, StateRecord),
         inherited: &mut InheritedFile,
         parts: &mut BTreeMap<InodeId, SavedParts>,
         claims: &mut BTreeMap<SegmentId, SegmentClaim>,
@@ -159,14 +159,12 @@ impl Files {
             SavedChanges::Stored(stored) if !inherited.handles.is_empty() => {
                 let (file, _) = self.table.file(inode, || self.new_file(stored.attr.clone(), false));
                 file.inherit_stored(record, |state| {
-                    state.inherit(stored, claims);
+                    state.inherit(*stored, claims);
                     self.continue_changes(inode, state, &summary, inherited.fencing.take());
                 });
             }
             SavedChanges::Buffered(header, list) => {
-                if let Some(append) = header.last_append {
-                    self.keep_append(append, self.mount_state.add(|| append));
-                }
+                let last_append = header.last_append;
                 let context = RestoreContext {
                     receipt: inherited.receipt.clone(),
                     claims,
@@ -174,10 +172,13 @@ impl Files {
                     buffers: &self.write_buffers,
                 };
                 let parts = parts.remove(&inode).unwrap_or_default();
-                let Some((state, records)) = self.restore(inode, (header, list), parts, context) else {
+                let Some((state, records)) = self.restore(inode, (header.into_owned(), list), parts, context) else {
                     inherited.missing = Some(summary);
                     return;
                 };
+                if let Some(append) = last_append {
+                    self.keep_append(append, self.mount_state.add(|| append));
+                }
                 // Also a closed file stays open until its changes are committed.
                 self.table.enter(inode).await;
                 let (file, _) = self.table.file(inode, || self.file_of(inode, state));
@@ -194,7 +195,7 @@ impl Files {
     fn restore(
         &self,
         inode: InodeId,
-        (header, list): (ChangesHeader, PartList),
+        (header, list): (ChangesHeader, PartList<'_>),
         saved: SavedParts,
         context: RestoreContext<'_>,
     ) -> Option<(FileState, InheritedParts)> {

@@ -47,8 +47,34 @@ pub fn encode<T: Serialize + ?Sized>(version: &FormatVersion, value: &T) -> Vec<
 pub fn encode_into<T: Serialize + ?Sized>(mut buffer: Vec<u8>, version: &FormatVersion, value: &T) -> Vec<u8> {
     buffer.clear();
     buffer.push(version.number);
-    let encoded = with_level(version.level, || postcard::to_extend(value, buffer));
+    let encoded = with_level(version.level, || postcard::serialize_with_flavor(value, EncodedBytes(buffer)));
     encoded.expect("writing to memory cannot fail")
+}
+
+struct EncodedBytes(Vec<u8>);
+
+impl postcard::ser_flavors::Flavor for EncodedBytes {
+    type Output = Vec<u8>;
+
+    #[inline]
+    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
+        self.0.push(byte);
+        Ok(())
+    }
+
+    #[inline]
+    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
+        // Most numbers are one byte, for which a call of `memcpy` costs more than the encoding.
+        match bytes {
+            [byte] => self.0.push(*byte),
+            _ => self.0.extend_from_slice(bytes),
+        }
+        Ok(())
+    }
+
+    fn finalize(self) -> postcard::Result<Vec<u8>> {
+        Ok(self.0)
+    }
 }
 
 /// Decodes a whole buffer, in any version of the format.

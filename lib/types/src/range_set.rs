@@ -22,6 +22,12 @@ impl RangeSet {
         if from >= to {
             return;
         }
+        // Most insertions continue a range.
+        if let Some((_, end)) = self.ranges.range_mut(..=to).next_back().filter(|(_, end)| **end == from) {
+            *end = to;
+            self.bytes += to - from;
+            return;
+        }
         let (mut start, mut end) = (from, to);
         while let Some((&s, &e)) = self.ranges.range(..=end).next_back() {
             if e < start {
@@ -105,6 +111,12 @@ impl RangeSet {
         from < to && self.previous_end(to).is_some_and(|end| end > from)
     }
 
+    /// The parts of the ranges that lie in `[from, to)`, ascending.
+    pub fn within(&self, from: u64, to: u64) -> impl Iterator<Item = (u64, u64)> + '_ {
+        let first = self.start_of(from).unwrap_or(from).min(to);
+        self.ranges.range(first..to).map(move |(&start, &end)| (start.max(from), end.min(to)))
+    }
+
     /// All ranges, ascending.
     pub fn iter(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
         self.ranges.iter().map(|(&s, &e)| (s, e))
@@ -169,6 +181,8 @@ mod tests {
                 }
                 let next = (from + 1..64).find(|&i| reference[i] && !reference[i - 1]);
                 assert_eq!(set.next_start(from as u64), next.map(|n| n as u64));
+                let within = Vec::from_iter(set.within(20, 40).flat_map(|(start, end)| start..end));
+                assert_eq!(within, Vec::from_iter((20..40).filter(|at| reference[*at as usize])));
             }
         }
     }

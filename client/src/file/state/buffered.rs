@@ -46,15 +46,18 @@ pub(crate) enum PartKey {
     Piece(u64),
 }
 
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct PagePart {
+    pub(crate) number: u64,
+    start: u64,
+    cell: CellAddress,
+    length: usize,
+    written: Vec<(u64, u64)>,
+}
+
 #[derive(Serialize, Deserialize)]
 pub(crate) enum ChangePart {
-    Page {
-        number: u64,
-        start: u64,
-        cell: CellAddress,
-        length: usize,
-        written: Vec<(u64, u64)>,
-    },
+    Page(PagePart),
     BufferedPiece {
         sequence: u64,
         offset: u64,
@@ -109,6 +112,25 @@ impl FileState {
         keys
     }
 
+    pub(crate) fn has_changed_parts(&self) -> bool {
+        !self.dirty.changed.is_empty() || !self.sealed.changed.is_empty()
+    }
+
+    /// Brings a part up to date, if the only change is within its page and its buffer.
+    pub(crate) fn take_change_within(&mut self, part: &mut PagePart) -> bool {
+        if self.dirty.changed != [part.number] || !self.sealed.changed.is_empty() {
+            return false;
+        }
+        let Some(page) = self.dirty.page(part.number).filter(|page| page.data.address() == Some(part.cell)) else {
+            return false;
+        };
+        part.length = page.data.len();
+        part.written.clear();
+        part.written.extend(self.dirty.written_in(part.number));
+        self.dirty.changed.clear();
+        true
+    }
+
     /// For a client without a successor.
     pub(crate) fn forget_changed_parts(&mut self) {
         self.dirty.changed.clear();
@@ -134,9 +156,9 @@ impl FileState {
 
     fn part_of_page(&self, number: u64, page: &Page) -> Option<(ChangePart, PartHolds)> {
         let cell = page.data.hold()?;
-        let written = self.dirty.written_in(number);
-        let part =
-            ChangePart::Page { number, start: page.start, cell: cell.address(), length: page.data.len(), written };
+        let written = self.dirty.written_in(number).collect();
+        let length = page.data.len();
+        let part = ChangePart::Page(PagePart { number, start: page.start, cell: cell.address(), length, written });
         Some((part, PartHolds { _cells: vec![cell], _block: None }))
     }
 
@@ -209,7 +231,7 @@ impl FileState {
         let mut stored = BTreeMap::new();
         for part in parts {
             match part {
-                ChangePart::Page { number, start, cell, length, written } => {
+                ChangePart::Page(PagePart { number, start, cell, length, written }) => {
                     let page = Page { start, data: context.buffers.inherit(cell, length)? };
                     self.dirty.inherit(number, page, &written, context.budget);
                 }

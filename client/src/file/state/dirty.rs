@@ -180,7 +180,7 @@ impl DirtyMap {
         let first = from.div_ceil(PAGE_BYTES);
         let last = if to == u64::MAX { u64::MAX } else { to.div_ceil(PAGE_BYTES) };
         while let Some(page) = self.pages.range(first..last).next().map(|(&page, _)| page) {
-            let written = self.written_in(page);
+            let written = Vec::from_iter(self.written_in(page));
             let in_page: u64 = written.iter().map(|(from, to)| to - from).sum();
             if !runs.is_empty() && (bytes + in_page > bytes_max || ranges + written.len() > ranges_max) {
                 break;
@@ -201,20 +201,8 @@ impl DirtyMap {
         (runs, grant)
     }
 
-    pub(super) fn written_in(&self, page: u64) -> Vec<(u64, u64)> {
-        let (mut at, end) = (page * PAGE_BYTES, (page + 1).saturating_mul(PAGE_BYTES));
-        let mut written = Vec::new();
-        while at < end {
-            if let Some(to) = self.written.end_of(at) {
-                written.push((at, to.min(end)));
-                at = to;
-            }
-            match self.written.next_start(at) {
-                Some(next) => at = next,
-                None => break,
-            }
-        }
-        written
+    pub(super) fn written_in(&self, page: u64) -> impl Iterator<Item = (u64, u64)> {
+        self.written.within(page * PAGE_BYTES, (page + 1).saturating_mul(PAGE_BYTES))
     }
 
     pub(crate) fn clear(&mut self) {

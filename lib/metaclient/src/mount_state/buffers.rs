@@ -142,7 +142,7 @@ impl SharedBuffers {
         };
         let cell = self.own(&pool, taken.address);
         drop(pool);
-        if !taken.has_memory && bytes == SLOT_BYTES {
+        if !taken.has_memory {
             cell.populate();
         }
         Some(cell)
@@ -198,8 +198,10 @@ impl BufferPool {
 }
 
 impl OwnedCell {
-    /// One call is cheaper than a fault for each page. Linux before 5.14 refuses it.
+    /// Gives memory to the slot that this cell begins. One call is cheaper than a fault for each
+    /// page. Linux before 5.14 refuses it.
     fn populate(&self) {
+        assert_eq!(self.address.offset_in_slot(), 0);
         // SAFETY: the range is mapped, and this advice changes no content.
         unsafe { nix::libc::madvise(self.memory.as_ptr().cast(), SLOT_BYTES, nix::libc::MADV_POPULATE_WRITE) };
     }
@@ -241,6 +243,14 @@ impl WriteBuffer {
     }
 
     /// `None` if the buffer ends with this process.
+    pub fn address(&self) -> Option<CellAddress> {
+        match &self.0 {
+            BufferMemory::Heap(_) => None,
+            BufferMemory::Shared { cell, .. } => Some(cell.address),
+        }
+    }
+
+    /// `None` in the same case.
     pub fn hold(&self) -> Option<CellHold> {
         match &self.0 {
             BufferMemory::Heap(_) => None,

@@ -203,6 +203,10 @@ impl KernelRequest {
 
     /// The database of a data file, if another mount may write it.
     fn foreign_database(&self, data_file: InodeId) -> Option<OpenDatabase> {
+        // Each read and write asks, and most mounts never have a database.
+        if !self.fs.databases.is_watched.load(Ordering::Acquire) {
+            return None;
+        }
         let database = self.fs.databases.open.get(&data_file)?.0.clone();
         let locks = self.client.locks();
         let is_second = database.other_host.is_some() && locks.has_any(database.lock_file);
