@@ -44,7 +44,7 @@ fn replacements_fail_no_call() {
 }
 
 #[test]
-fn without_resend_a_crash_fails_open_calls_and_unsaved_files() {
+fn without_resend_a_crash_fails_open_calls_but_loses_no_data() {
     needs::pando();
     let mut setup = SingleServer::start(1);
     setup.add_mount_with_command(pando_without("resend"), &[]);
@@ -64,7 +64,8 @@ fn without_resend_a_crash_fails_open_calls_and_unsaved_files() {
     wait_for("the end of the open call", DEADLINE, || waiting.is_finished().then_some(()));
 
     assert_errno(waiting.join().unwrap(), libc::EIO);
-    assert_errno(unsaved.sync_all(), libc::EIO);
+    unsaved.sync_all().unwrap();
+    assert_same_bytes(&fs::read(setup.mount(0).join("unsaved")).unwrap(), &content);
     let mut read = vec![0; content.len()];
     saved.read_exact_at(&mut read, 0).unwrap();
     assert_same_bytes(&read, &content);

@@ -243,7 +243,7 @@ def test_extract_names_a_file_that_was_damaged_in_the_point():
             (mount / "work" / name).write_text("saved")
         file = os.open(mount / "work/damaged", os.O_WRONLY)
         os.write(file, b"lost" * 25_000)
-        service.crash()
+        service.crash_and_lose_buffers()
         with pytest.raises(OSError, match="Input/output"):
             os.close(file)
         cluster.make_point()
