@@ -253,7 +253,7 @@ class Driver:
 
         def attempt() -> None:
             if self.has_faults and time.monotonic() - begun > BACKGROUND_SECONDS:
-                self.ask("gc", "--include-silent-mounts", self.admin.point)
+                self.ask("gc", self.admin.point)
             oracle.expect_usage(self.admin.point, self.tree)
             oracle.expect_link_counts(self.admin.point, self.tree)
 
