@@ -288,10 +288,10 @@ impl Files {
                 other => Ok(other),
             }
         };
-        let parts: Vec<ReadPart> =
-            stream::iter(parts.into_iter().map(fetch)).buffered(PARTS_PARALLEL_MAX).try_collect().await?;
+        let mut fetched = stream::iter(parts.into_iter().map(fetch)).buffered(PARTS_PARALLEL_MAX);
         let mut whole = BytesMut::new();
-        for part in parts {
+        // Each part is copied at once, because it keeps a whole checksum block in memory.
+        while let Some(part) = fetched.try_next().await? {
             match part {
                 ReadPart::Bytes(bytes) => whole.extend_from_slice(&bytes),
                 ReadPart::Zeros(length) => whole.resize(whole.len() + length as usize, 0),
