@@ -126,7 +126,12 @@ impl MountState {
     /// Opens the state of a process that has ended.
     pub fn open(file: File) -> io::Result<MountState> {
         let mut arena = Arena::map(&file, STATE_BYTES_MAX)?;
-        let inherited = arena.recover()?;
+        let mut inherited = arena.recover()?;
+        if arena.follows_old_release() {
+            // It has ignored these records, and has gone on writing their files.
+            let outdated = inherited.remove(&(StateKind::MappedPages as u8));
+            outdated.into_iter().flatten().for_each(|cell| arena.free(cell));
+        }
         let predecessors = arena.count_owner();
         let dropped = (predecessors > 0).then(Vec::new);
         let records = Mutex::new(RecordTable { arena, inherited, dropped });

@@ -18,7 +18,7 @@ from .. import content
 from ..deployment import metric
 from ..jobs import ROOT, require, say
 from ..traffic import Traffic
-from . import locks
+from . import locks, rollback
 from .unsaved import DELEGATED, OLD_BYTES, PLAIN, STAGED, FileSet, OpenFile
 
 DISTANCES = ("far", "near")
@@ -55,6 +55,7 @@ def run(old: str, new: str, servers: str, distance: str, seed: str) -> None:
     else:
         raise HarnessError("no round has handed over all unsaved changes")
     Replacement(cluster, programs["new"], other / "waiting").run_with_waiting_uploads()
+    rollback.run(cluster, programs["old"], programs["new"], other)
 
     cluster.program = programs[servers]
     compared = traffic.compare(other / LOAD)

@@ -16,6 +16,8 @@ const IS_INCOMPLETE: usize = 0;
 const OWNERS: usize = 4;
 /// One more than the crashes before the first successor that has not served yet; else 0.
 const FIRST_ATTEMPT: usize = 8;
+/// The value of `OWNERS` when a release after 0.3.0 last had the state.
+const RECENT_OWNER: usize = 12;
 const FIRST_CELL: usize = 32;
 
 // The offsets of the fields in a cell.
@@ -121,8 +123,14 @@ impl Arena {
     /// Counts this process, and returns the number of those before it.
     pub(super) fn count_owner(&mut self) -> u64 {
         let before = self.number(OWNERS);
+        self.set_number(RECENT_OWNER, before + 1);
         self.set_number(OWNERS, before + 1);
         before as u64
+    }
+
+    /// Whether the last owner was release 0.3.0. Ask before [`Arena::count_owner`].
+    pub(super) fn follows_old_release(&self) -> bool {
+        self.number(RECENT_OWNER) < self.number(OWNERS)
     }
 
     /// The successors that have crashed since a process last served. `crashes` counts all crashes.
