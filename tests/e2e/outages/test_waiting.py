@@ -150,6 +150,17 @@ def test_replacement_brings_new_credentials_to_a_waiting_save(cluster):
         assert (other / "log").read_text() == "1\n2\n"
 
 
+def test_restarts_during_an_outage_do_not_count_against_a_waiting_call(cluster):
+    mount = cluster.mount_service()
+    cluster.store.reset(Distance(is_down=True))
+    program = run(mount, "f = open('model', 'wb'); f.write(DATA); f.close()")
+    for _ in range(6):
+        wait_for_outage(mount, "store")
+        mount.crash()
+    cluster.store.reset(NEAR)
+    assert end(program) == 0
+
+
 def test_successor_serves_without_its_staging_disk_and_its_first_server():
     with harness.cluster() as cluster:
         cluster.wait_healthy()

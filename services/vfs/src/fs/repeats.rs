@@ -71,6 +71,11 @@ impl RepeatedRequests {
         self.counts.clear();
     }
 
+    /// The open requests have not ended this process, although they have run long enough to wait.
+    pub(super) fn forget_counts(&self) {
+        self.counts.clear();
+    }
+
     /// Call it after the kernel has the answer.
     pub(super) fn note_answered(&self, id: u64, effect: RequestEffect) {
         if matches!(effect, RequestEffect::Change(_) | RequestEffect::Names(_) | RequestEffect::Exchange(_)) {

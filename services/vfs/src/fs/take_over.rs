@@ -86,6 +86,15 @@ impl Vfs {
         self.start_watching_databases();
         let fs = self.clone();
         self.client.workers().spawn("inherited-pages", async move { fs.drop_mapped_pages().await });
+        let waits = self.client.waits().clone();
+        let fs = Arc::downgrade(self);
+        self.client.workers().spawn("repeat-counts", async move {
+            if tokio::time::timeout(REPEAT_TIME_MAX, waits.next_failure()).await.is_ok()
+                && let Some(fs) = fs.upgrade()
+            {
+                fs.repeats.forget_counts();
+            }
+        });
         let fs = Arc::downgrade(self);
         pando_tasks::spawn_critical("inode-restore", async move {
             tokio::time::sleep(RESTORE_DELAY).await;
