@@ -23,6 +23,7 @@ pub(crate) struct UncommittedFile<'a> {
 }
 
 #[derive(Serialize, Deserialize)]
+#[expect(clippy::large_enum_variant, reason = "a box would cost each write an allocation")]
 pub(crate) enum SavedChanges<'a> {
     Missing,
     /// For a hand-over. Release 0.3.0 knows only the variants up to this one.
