@@ -3,6 +3,7 @@
 //! Each kind of program has its own file here, with its oracle. Not here: FUSE.
 
 mod checkpoints;
+mod common_outages;
 mod crashed_files;
 mod cut_off;
 mod faults;
@@ -57,7 +58,7 @@ fn scenario(name: &str) -> Scenario {
             Scenario { faults: vec![Fault::BrokenLink], rounds: 3, needs_three_nodes: true, ..scenario("pauses") }
         }
         "slow_disks" => Scenario { faults: vec![Fault::SlowDisk], rounds: 2, ..scenario("broken_links") },
-        "cut_off_files" | "first_write" => scenario("pauses"),
+        "cut_off_files" | "first_write" | "common_outages" => scenario("pauses"),
         "crashed_buffers" => Scenario { waits: true, mostly_stages: true, ..outages },
         "crashed_logs" | "crashed_files" => {
             let crashes = [Fault::Crash, Fault::Crash, Fault::Crash, Fault::LateSuccessor, Fault::ReplacementInMemory];
@@ -102,6 +103,7 @@ pub async fn run_scenario(name: &str, world: Arc<World>) {
         }
         "crashed_buffers" => return crashed_files::crash_each_machine(&job).await,
         "first_write" => return cut_off::write_first_in_a_cut(&job).await,
+        "common_outages" => return common_outages::keep_the_order_of_calls(&job).await,
         "cut_off_files" => return cut_off::keep_files(&job).await,
         "ordered" => return ordered_calls::run_without_faults(&job).await,
         "ordered_with_faults" => {
@@ -368,4 +370,9 @@ fn full_buffers_and_closed_files_survive_a_crash() {
 #[test]
 fn first_write_of_a_mount_that_is_cut_off_waits_and_is_kept() {
     run_seeds("writers/first_write", 2);
+}
+
+#[test]
+fn outage_of_all_machines_keeps_the_order_of_their_calls() {
+    run_seeds("writers/common_outages", 2);
 }

@@ -45,6 +45,7 @@ pub(super) struct Writers(Mutex<WriterTable>);
 /// What a [`ShareFile`] has come to.
 pub(crate) enum Sharing {
     Waiting(u64),
+    WaitingForStore(u64),
     Ready(Granted),
 }
 
@@ -144,7 +145,14 @@ impl QueuedRequest<'_> {
 }
 
 impl Leader {
+    /// The table, for the request of a client.
     fn writer_table(&self) -> MutexGuard<'_, WriterTable> {
+        let mut table = self.current_writer_table();
+        table.clients.note_request(Instant::now());
+        table
+    }
+
+    fn current_writer_table(&self) -> MutexGuard<'_, WriterTable> {
         let mut table = self.writers.0.lock();
         table.enter_term(self.replica.group.term());
         table
@@ -204,7 +212,14 @@ impl Leader {
             FileIntent::Append => self.lease_for_appending(call).await?,
             FileIntent::Claim { .. } => unreachable!("a claim waits for nothing"),
         };
-        Ok(granted.map_or(Sharing::Waiting(call.ticket), Sharing::Ready))
+        let waits_for_store = |writers: &FileWriters| writers.waits_for_store(session);
+        Ok(match granted {
+            Some(granted) => Sharing::Ready(granted),
+            None if self.writer_table().files.get(&inode).is_some_and(waits_for_store) => {
+                Sharing::WaitingForStore(call.ticket)
+            }
+            None => Sharing::Waiting(call.ticket),
+        })
     }
 
     /// A new leader learns of the sessions only after its first requests.
@@ -422,7 +437,7 @@ impl Leader {
     /// All written files with their writers, in order. `None` if they are too many.
     pub(super) fn written_files(&self) -> Option<Vec<(InodeId, SessionId)>> {
         let now = Instant::now();
-        let table = self.writer_table();
+        let table = self.current_writer_table();
         if table.files.len() > LISTED_FILES_MAX {
             return None;
         }
@@ -448,7 +463,7 @@ impl Leader {
 
     /// Ends the leases of a client that will commit nothing more.
     pub(super) fn end_write_leases(&self, session: SessionId) {
-        self.writer_table().remove_client(session, Instant::now());
+        self.current_writer_table().remove_client(session, Instant::now());
     }
 }
 

@@ -1,13 +1,14 @@
 //! Answers the recalls of write leases, and claims the uncommitted changes after leases are lost.
 //!
 //! Invariant: a range is returned only after this client has stopped writing it, and has tried to
-//! commit its changes there.
+//! commit its changes there. While the store keeps that commit waiting, the answer is postponed.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures::stream::{self, StreamExt};
+use pando_tasks::Dependency;
 use pando_types::request::{RecallNeed, ReturnWrites, WriteRecall};
 use pando_types::{FileRange, InodeId, SessionId, ShardId};
 
@@ -15,11 +16,14 @@ use crate::file::Files;
 use crate::file::open_file::OpenFile;
 use crate::file::state::FileState;
 use crate::file::state::phase::LeaseOrigin;
+use crate::file::state::sealed::{BlockStatus, SealedBlock};
 
 /// How long a recall waits for the grant that it has overtaken, and how often it looks. The wait is
 /// in vain if the recall is for a lease from an earlier open.
 const GRANT_WAIT_MAX: Duration = Duration::from_millis(30);
 const GRANT_INTERVAL: Duration = Duration::from_millis(1);
+/// How long a recall waits for the uploads of a running commit, before it tells the leader why.
+const UPLOAD_WAIT_MAX: Duration = Duration::from_secs(2);
 /// The claims that are sent at once, well below a connection's limit of requests.
 const CLAIMS_PARALLEL_MAX: usize = 64;
 
@@ -43,36 +47,51 @@ impl Files {
         if !self.has_received_grant(recall).await {
             self.grants.void(recall.inode);
         }
-        let Some(file) = self.table.find(recall.inode) else {
-            return ReturnWrites { recall, released: FileRange::ALL, has_failed: false, is_mapped: false };
-        };
-        let is_mapped = file.query(FileState::has_mapped_pages);
+        let answer =
+            ReturnWrites { recall, released: FileRange::ALL, has_failed: false, is_mapped: false, is_postponed: false };
+        let Some(file) = self.table.find(recall.inode) else { return answer };
+        let answer = ReturnWrites { is_mapped: file.query(FileState::has_mapped_pages), ..answer };
+        let postponed = ReturnWrites { released: FileRange::EMPTY, is_postponed: true, ..answer };
         let RecallNeed::Write(wanted) = recall.need else {
             let is_due =
                 |state: &FileState| recall.need == RecallNeed::ReadByWriter || !state.is_hidden(Instant::now());
             // After a failure each reader would wait for another one.
             if file.query(|state| is_due(state) && !state.is_failing()) {
+                if self.commit_waits_for_store(&file).await {
+                    return postponed;
+                }
                 self.commit_for_others(&file).await;
             }
             if recall.need == RecallNeed::ReadByWriter {
                 file.with(FileState::mark_shared);
             }
             let _pages = file.merging.write().await;
-            return ReturnWrites {
-                recall,
-                released: file.with(FileState::release_if_clean),
-                has_failed: false,
-                is_mapped,
-            };
+            return ReturnWrites { released: file.with(FileState::release_if_clean), ..answer };
         };
         let released = {
             let _pages = file.merging.write().await;
             file.with(|state| state.release_range(wanted))
         };
+        if released.needs_commit && self.commit_waits_for_store(&file).await {
+            return postponed;
+        }
         let has_failed = released.needs_commit
             && !self.commit_for_others(&file).await
             && file.query(|state| state.has_changes_in(released.range));
-        ReturnWrites { recall, released: released.range, has_failed, is_mapped }
+        ReturnWrites { released: released.range, has_failed, ..answer }
+    }
+
+    /// The leader repeats a recall every second, and takes the lease if it gets no answer at all.
+    async fn commit_waits_for_store(&self, file: &OpenFile) -> bool {
+        let needs_store = || {
+            let is_uploading = |block: &Arc<SealedBlock>| block.status() == BlockStatus::Storing;
+            file.query(FileState::sealed_blocks).iter().any(is_uploading)
+                || self.waits().outages().iter().any(|outage| outage.dependency == Dependency::Store)
+        };
+        file.is_committing()
+            && needs_store()
+            && tokio::time::timeout(UPLOAD_WAIT_MAX, file.committing.lock()).await.is_err()
+            && needs_store()
     }
 
     /// Waits briefly for a grant that is on its way, so that its write is not starved.

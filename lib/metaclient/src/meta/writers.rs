@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use pando_tasks::Dependency;
 use pando_types::command::{Commit, LoggedObject, WriteGuard};
 use pando_types::request::{
     ChangeHints, CheckUnchanged, FileAccess, FileIntent, PinSegments, ReturnWrites, ShareFile, SharedFile,
@@ -16,6 +17,7 @@ use crate::sent_commit::SEGMENTS_ENDED;
 
 /// How long a request waits for other clients. Each of them may take 20 s.
 const WAIT_MAX: Duration = Duration::from_secs(300);
+const UNSTORED_CHANGES: &str = "another mount has changes of the file that the store has not taken";
 
 pub struct SharedAnswer {
     pub access: FileAccess,
@@ -43,7 +45,9 @@ impl Meta {
     /// Repeats the request until the other clients have answered.
     pub async fn share_file(&self, mut request: ShareFile) -> Result<SharedAnswer, FsError> {
         let inode = request.inode;
-        let begun = Instant::now();
+        let deadline = self.connection().deadline();
+        let mut store_wait = self.supervisor().waits().begin(Dependency::Store);
+        let mut begun = Instant::now();
         while begun.elapsed() < WAIT_MAX {
             let only_reads = matches!(request.intent, FileIntent::Size { .. } | FileIntent::Read { .. });
             if !only_reads || request.wants_read_lease {
@@ -58,6 +62,14 @@ impl Meta {
             let recall_count = self.leases().recall_count();
             match self.calls.ask(inode.slot(), request.clone()).await? {
                 SharedFile::Waiting(ticket) => request.ticket = Some(ticket),
+                SharedFile::WaitingForStore(ticket) => {
+                    let may_wait = store_wait.note_failure(&UNSTORED_CHANGES) || Instant::now() < deadline;
+                    if !may_wait || self.supervisor().waits().is_stopped() || self.is_given_up() {
+                        return Err(FsError::unavailable(UNSTORED_CHANGES));
+                    }
+                    request.ticket = Some(ticket);
+                    begun = Instant::now();
+                }
                 SharedFile::Ready(access) => return Ok(self.accept_access(inode, *access, sent, recall_count)),
             }
         }

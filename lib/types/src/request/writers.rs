@@ -80,6 +80,8 @@ pub enum SharedFile {
     /// Other clients have not answered yet. Ask again with this ticket.
     Waiting(u64),
     Ready(Box<FileAccess>),
+    /// Like `Waiting`, and one of those clients waits for the store.
+    WaitingForStore(u64),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -139,6 +141,8 @@ pub struct ReturnWrites {
     pub has_failed: bool,
     /// Its kernel keeps pages that programs can change, so the file needs a write history.
     pub is_mapped: bool,
+    /// The holder cannot answer before the store has taken its changes. It keeps its lease.
+    pub is_postponed: bool,
 }
 
 /// Keeps segments in the store that a file's mapped pages came from, also if the file drops them.

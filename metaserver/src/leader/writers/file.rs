@@ -12,8 +12,8 @@ use pando_types::{FileRange, RangeSet, SessionId};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// How long a client that polls may take to commit. It is below the 30 s after which waiting
-/// clients give up.
+/// How long a client that polls may leave its recalls without any answer. It is below the 30 s
+/// after which waiting clients give up.
 const RETURN_TIME_MAX: Duration = Duration::from_secs(20);
 /// Waiting requests repeat their recall. After a longer gap the last one may just have been lost.
 const RECALL_GAP_MAX: Duration = Duration::from_secs(5);
@@ -40,6 +40,8 @@ pub(super) struct Holder {
     answered: [u64; 2],
     /// The first and the last of the recalls that have had no answer.
     recalled: Option<(Instant, Instant)>,
+    /// Its last answer was that it waits for the store.
+    is_postponing: bool,
 }
 
 #[derive(Clone)]
@@ -99,6 +101,11 @@ impl FileWriters {
     /// Whether another client has a lease.
     pub fn is_shared_with(&self, session: SessionId) -> bool {
         self.sessions().any(|holder| holder != session)
+    }
+
+    /// Whether a client other than `session` cannot commit before the store is back.
+    pub fn waits_for_store(&self, session: SessionId) -> bool {
+        self.holders.iter().any(|(other, holder)| *other != session && holder.is_postponing)
     }
 
     /// Whether a client has the whole file without an interruption, and nobody waits for it.
@@ -232,6 +239,7 @@ impl FileWriters {
             is_uninterrupted: false,
             answered: [0; 2],
             recalled: None,
+            is_postponing: false,
         });
         holder.grant = number;
         holder.granted_at = now;
@@ -256,6 +264,10 @@ impl FileWriters {
     pub fn apply_return(&mut self, session: SessionId, answer: &ReturnWrites, now: Instant) {
         let Some(holder) = self.holders.get_mut(&session) else { return };
         holder.forget_recalls();
+        holder.is_postponing = answer.is_postponed;
+        if answer.is_postponed {
+            return;
+        }
         let answered = match answer.recall.need {
             RecallNeed::Read => &mut holder.answered[..1],
             RecallNeed::ReadByWriter => &mut holder.answered[..],
@@ -343,6 +355,7 @@ mod tests {
             released,
             has_failed: false,
             is_mapped: false,
+            is_postponed: false,
         }
     }
 

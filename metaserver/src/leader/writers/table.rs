@@ -21,6 +21,10 @@ use crate::leader::clients::POLL_TTL;
 const SWEEP_PAUSE: Duration = Duration::from_millis(500);
 /// The leases of a silent client end after this time, if its session has not ended them.
 const SILENT_TIME_MAX: Duration = Duration::from_secs(600);
+/// Clients poll every second. If none is heard for this long, the leader may be the one cut off.
+const UNHEARD_TIME_MIN: Duration = Duration::from_secs(2);
+/// After such a time, holders may come back this much later than the first client.
+const RECONNECT_TIME_MAX: Duration = Duration::from_secs(10);
 /// A client whose polls do not say which files are open is asked for its leases beyond this many.
 const UNLISTED_LEASES_MAX: usize = 4096;
 
@@ -38,7 +42,11 @@ pub(super) struct WriterTable {
 }
 
 #[derive(Default)]
-pub(super) struct WriterClients(BTreeMap<SessionId, WriterClient>);
+pub(super) struct WriterClients {
+    by_session: BTreeMap<SessionId, WriterClient>,
+    /// The time of the last request of any client, with or without leases.
+    last_request: Option<Instant>,
+}
 
 struct WriterClient {
     /// It may have lost some of these leases.
@@ -46,25 +54,43 @@ struct WriterClient {
     recalls: Vec<(InodeId, RecallNeed)>,
     /// The time of its last poll or grant.
     seen: Instant,
+    /// It counts as polling until then, because this leader has heard from nobody before.
+    awaited_until: Instant,
     swept: Instant,
+}
+
+impl WriterClient {
+    fn is_gone(&self, now: Instant) -> bool {
+        now > self.awaited_until.max(self.seen + SILENT_TIME_MAX)
+    }
 }
 
 impl WriterClients {
     /// A client that is silent for longer gets a new attachment, which voids its leases.
     pub fn is_polling(&self, session: SessionId, now: Instant) -> bool {
-        self.0.get(&session).is_some_and(|client| now.saturating_duration_since(client.seen) <= POLL_TTL)
+        self.by_session.get(&session).is_some_and(|client| now <= client.awaited_until.max(client.seen + POLL_TTL))
+    }
+
+    /// A silence that all clients have shared is no sign that one of them is gone.
+    pub fn note_request(&mut self, now: Instant) {
+        let Some(last) = self.last_request.replace(now).filter(|last| now > *last + UNHEARD_TIME_MIN) else { return };
+        // Running requests have gone on for a moment after the last poll.
+        for client in self.by_session.values_mut().filter(|client| last <= client.seen + 2 * POLL_TTL) {
+            client.awaited_until = now + RECONNECT_TIME_MAX;
+        }
     }
 
     pub fn note_grant(&mut self, session: SessionId, file: InodeId, now: Instant) {
-        let new = || WriterClient { files: BTreeSet::new(), recalls: Vec::new(), seen: now, swept: now };
-        let client = self.0.entry(session).or_insert_with(new);
+        let new =
+            || WriterClient { files: BTreeSet::new(), recalls: Vec::new(), seen: now, awaited_until: now, swept: now };
+        let client = self.by_session.entry(session).or_insert_with(new);
         client.files.insert(file);
         client.seen = now;
     }
 
     pub fn recall(&mut self, session: SessionId, file: InodeId, need: RecallNeed) {
         // A waiting request repeats a recall that has found no room.
-        if let Some(client) = self.0.get_mut(&session)
+        if let Some(client) = self.by_session.get_mut(&session)
             && client.recalls.len() < RECALLS_PER_ANSWER_MAX
             && !client.recalls.contains(&(file, need))
         {
@@ -118,7 +144,7 @@ impl WriterTable {
     /// Takes what a poll reports. Returns whether it must be answered at once.
     pub fn note_poll(&mut self, session: SessionId, summary: Option<&OpenSummary>, now: Instant) -> bool {
         self.sweep(now);
-        let Some(client) = self.clients.0.get_mut(&session) else { return false };
+        let Some(client) = self.clients.by_session.get_mut(&session) else { return false };
         client.seen = now;
         if now >= client.swept + SWEEP_PAUSE {
             client.swept = now;
@@ -127,11 +153,11 @@ impl WriterTable {
                 None => self.recall_surplus(session),
             }
         }
-        self.clients.0.get(&session).is_some_and(|client| !client.recalls.is_empty())
+        self.clients.by_session.get(&session).is_some_and(|client| !client.recalls.is_empty())
     }
 
     fn drop_closed(&mut self, session: SessionId, summary: &OpenSummary, now: Instant) {
-        let client = self.clients.0.get_mut(&session).expect("the client has just polled");
+        let client = self.clients.by_session.get_mut(&session).expect("the client has just polled");
         let is_ended = |file: &InodeId| {
             let Some(holder) = self.files.get_mut(file).and_then(|writers| writers.holder(session)) else {
                 return true;
@@ -141,13 +167,13 @@ impl WriterTable {
         };
         let ended: Vec<InodeId> = client.files.extract_if(.., is_ended).collect();
         if client.files.is_empty() {
-            self.clients.0.remove(&session);
+            self.clients.by_session.remove(&session);
         }
         ended.into_iter().for_each(|file| self.remove_holder(file, session, now));
     }
 
     fn recall_surplus(&mut self, session: SessionId) {
-        let client = self.clients.0.get_mut(&session).expect("the client has just polled");
+        let client = self.clients.by_session.get_mut(&session).expect("the client has just polled");
         client.files.retain(|file| self.files.get_mut(file).is_some_and(|writers| writers.holder(session).is_some()));
         let surplus = client.files.len().saturating_sub(UNLISTED_LEASES_MAX);
         for file in Vec::from_iter(client.files.iter().copied().take(surplus.min(RECALLS_PER_ANSWER_MAX))) {
@@ -163,8 +189,9 @@ impl WriterTable {
     }
 
     pub fn remove_client(&mut self, session: SessionId, now: Instant) {
-        let may_commit_late = !self.clients.is_polling(session, now);
-        for file in self.clients.0.remove(&session).map(|client| client.files).unwrap_or_default() {
+        let Some(client) = self.clients.by_session.remove(&session) else { return };
+        let may_commit_late = now > client.seen + POLL_TTL;
+        for file in client.files {
             self.remove_holder(file, session, now);
             if may_commit_late {
                 self.shared.insert(file, now);
@@ -187,7 +214,7 @@ impl WriterTable {
                 self.files.remove(&file);
             }
         }
-        let gone = self.clients.0.iter().filter(|(_, client)| now > client.seen + SILENT_TIME_MAX);
+        let gone = self.clients.by_session.iter().filter(|(_, client)| client.is_gone(now));
         for session in Vec::from_iter(gone.map(|(session, _)| *session)) {
             self.remove_client(session, now);
         }
@@ -195,7 +222,7 @@ impl WriterTable {
 
     /// Takes the recalls for one answer. If it is lost, the waiting requests add them again.
     pub fn take_recalls(&mut self, session: SessionId) -> Vec<WriteRecall> {
-        let Some(client) = self.clients.0.get_mut(&session) else { return Vec::new() };
+        let Some(client) = self.clients.by_session.get_mut(&session) else { return Vec::new() };
         let recall = |(inode, need)| {
             let grant = self.files.get_mut(&inode)?.holder(session)?.grant;
             Some(WriteRecall { inode, ticket: self.last_number, grant, need })
@@ -238,13 +265,26 @@ mod tests {
     }
 
     #[test]
+    fn holder_is_awaited_once_after_a_silence_of_all_clients() {
+        let granted = Instant::now();
+        let mut table = table_with_leases(granted);
+        let mut is_awaited = |seconds| {
+            let now = granted + Duration::from_secs(seconds);
+            table.clients.note_request(now);
+            table.note_poll(READER, None, now);
+            table.has_other_holder(OPEN, READER, now)
+        };
+        assert_eq!([0, 3600, 3610, 3611, 7200].map(&mut is_awaited), [true, true, true, false, false]);
+    }
+
+    #[test]
     fn silent_client_is_ignored_by_readers_and_later_forgotten() {
         let granted = Instant::now();
         let mut table = table_with_leases(granted);
         assert_eq!(table.writer_of(OPEN, granted + POLL_TTL), Some(WRITER));
         assert_eq!(table.writer_of(OPEN, granted + 2 * POLL_TTL), None);
         table.note_poll(READER, None, granted + 2 * SILENT_TIME_MAX);
-        assert!(table.files.is_empty() && table.clients.0.is_empty());
+        assert!(table.files.is_empty() && table.clients.by_session.is_empty());
         assert!(table.shared.contains(OPEN), "its late commit needs the write history");
     }
 }
