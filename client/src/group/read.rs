@@ -35,9 +35,12 @@ pub(crate) struct FetchedBlocks {
 }
 
 impl FetchedBlocks {
-    /// The bytes of a range of the segment, as far as these blocks go.
+    /// The bytes of a range of the segment, as far as these blocks go. A small part is copied,
+    /// because a cache that keeps it is not charged for the rest.
     pub(crate) fn slice(&self, range: Range<u64>) -> Bytes {
-        self.bytes.slice((range.start - self.start) as usize..self.bytes.len().min((range.end - self.start) as usize))
+        let end = self.bytes.len().min((range.end - self.start) as usize);
+        let part = self.bytes.slice((range.start - self.start) as usize..end);
+        if part.len() < self.bytes.len() / 2 { Bytes::copy_from_slice(&part) } else { part }
     }
 }
 
@@ -256,5 +259,19 @@ fn check(range: PieceRange, answer: Option<(MemberAnswer, Bytes)>) -> Result<Obt
         }
         (MemberAnswer::StoreFailed, _) => Err(NoBlocks::StoreFailed),
         _ => Err(NoBlocks::Declined),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn small_slice_does_not_keep_its_blocks_in_memory() {
+        let bytes = Bytes::from_iter((0..=u8::MAX).cycle().take(1 << 16));
+        let fetched = FetchedBlocks { start: 1 << 16, bytes, store_bytes: 0 };
+        let line = fetched.slice(65_540..65_543);
+        assert_eq!(line[..], [4, 5, 6]);
+        assert!(fetched.bytes.is_unique());
     }
 }
