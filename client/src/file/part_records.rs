@@ -5,8 +5,9 @@
 //! Invariants: one store makes a step visible. What a visible part names is not freed.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 
+use ahash::RandomState;
 use pando_metaclient::mount_state::{MountState, Saved, StateKind, StateRecord};
 use pando_types::InodeId;
 use serde::{Deserialize, Serialize};
@@ -46,7 +47,7 @@ struct PartRecord {
 #[derive(Default)]
 pub(crate) struct PartRecords {
     /// `None` for a part whose bytes end with this process.
-    current: BTreeMap<PartKey, Option<PartRecord>>,
+    current: HashMap<PartKey, Option<PartRecord>, RandomState>,
     private_count: usize,
     /// The page of the last small write. It stands in the list, so the next one adds no record.
     open_page: Option<(PagePart, PartHolds)>,
@@ -65,12 +66,14 @@ impl PartRecords {
         if self.open_page.as_mut().is_some_and(|(page, _)| state.take_change_within(page)) {
             return;
         }
-        let mut changed = state.take_changed_parts();
+        let changed = state.take_changed_parts();
         let only_key = if let [key] = changed[..] { Some(key) } else { None };
         if let Some((page, holds)) = self.open_page.take() {
-            self.outdated_page = Some(holds);
-            if !changed.contains(&PartKey::Page(page.number)) {
-                changed.push(PartKey::Page(page.number));
+            let key = PartKey::Page(page.number);
+            if changed.contains(&key) {
+                self.outdated_page = Some(holds);
+            } else {
+                self.add(mount_state, inode, key, ChangePart::Page(page), holds);
             }
         }
         for key in changed {
@@ -84,12 +87,7 @@ impl PartRecords {
                     self.open_page = Some((page, holds));
                     self.current.remove(&key)
                 }
-                PartUpdate::Shared(part, _holds) => {
-                    let number = self.next_number;
-                    self.next_number += 1;
-                    let record = mount_state.add(|| SavedPart { inode, number, part });
-                    self.current.insert(key, Some(PartRecord { number, record, _holds }))
-                }
+                PartUpdate::Shared(part, holds) => self.add(mount_state, inode, key, part, holds),
             };
             match old {
                 Some(Some(old)) => self.outdated.push(old),
@@ -97,6 +95,21 @@ impl PartRecords {
                 None => {}
             }
         }
+    }
+
+    /// Returns the entry that it replaces.
+    fn add(
+        &mut self,
+        mount_state: &MountState,
+        inode: InodeId,
+        key: PartKey,
+        part: ChangePart,
+        holds: PartHolds,
+    ) -> Option<Option<PartRecord>> {
+        let number = self.next_number;
+        self.next_number += 1;
+        let record = mount_state.add(|| SavedPart { inode, number, part });
+        self.current.insert(key, Some(PartRecord { number, record, _holds: holds }))
     }
 
     /// Keeps the valid records of a predecessor until this process has saved its own.

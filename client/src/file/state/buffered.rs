@@ -1,10 +1,11 @@
 //! Describes a file's buffered changes to a successor, and restores them there.
 //!
-//! The changes are a header, and a part for each dirty page and each sealed piece. A part only
+//! The changes are a header, and a part for each dirty page and each sealed block. A part only
 //! names its bytes, which are in a write buffer or in a segment.
 //! Not here: their records (`file/part_records.rs`).
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 
 use pando_metaclient::mount_state::{CellAddress, CellHold, WriteBuffers};
@@ -38,12 +39,12 @@ pub(crate) struct ChangesHeader {
     pub(crate) last_append: Option<AcceptedAppend>,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum PartKey {
     /// By its number.
     Page(u64),
-    /// By its offset.
-    Piece(u64),
+    /// By its sequence number.
+    Block(u64),
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -58,18 +59,19 @@ pub(crate) struct PagePart {
 #[derive(Serialize, Deserialize)]
 pub(crate) enum ChangePart {
     Page(PagePart),
-    BufferedPiece {
+    /// The runs are in file order.
+    BufferedBlock {
         sequence: u64,
-        offset: u64,
         runs: Vec<BufferedRun>,
     },
     /// Its segment is on the staging disk, or has just been uploaded from there.
-    SpilledPiece(StoredPiece),
-    StoredPiece(StoredPiece),
+    SpilledBlock(Vec<StoredPiece>),
+    StoredBlock(Vec<StoredPiece>),
 }
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct BufferedRun {
+    offset: u64,
     cell: CellAddress,
     at: usize,
     length: usize,
@@ -106,7 +108,8 @@ impl FileState {
     /// The parts that have changed since the last call.
     pub(crate) fn take_changed_parts(&mut self) -> Vec<PartKey> {
         let pages = self.dirty.changed.drain(..).map(PartKey::Page);
-        let mut keys = Vec::from_iter(pages.chain(self.sealed.changed.drain(..).map(PartKey::Piece)));
+        let blocks = std::mem::take(&mut self.sealed.changed).into_iter().map(PartKey::Block);
+        let mut keys = Vec::from_iter(pages.chain(blocks));
         keys.sort_unstable();
         keys.dedup();
         keys
@@ -139,13 +142,16 @@ impl FileState {
 
     /// Call it when a block has left the memory. Its buffers are free after this step.
     pub(crate) fn note_moved(&mut self, block: &SealedBlock) {
-        self.sealed.note_moved(block.sequence);
+        self.sealed.changed.insert(block.sequence);
     }
 
     pub(crate) fn part(&self, key: PartKey) -> PartUpdate {
         let shared = match key {
             PartKey::Page(number) => self.dirty.page(number).map(|page| self.part_of_page(number, page)),
-            PartKey::Piece(offset) => self.sealed.piece_at(offset).map(part_of_piece),
+            PartKey::Block(sequence) => {
+                let pieces = self.sealed.pieces_of(sequence);
+                pieces.first().map(|first| part_of_block(&first.block, &pieces))
+            }
         };
         match shared {
             None => PartUpdate::Removed,
@@ -227,64 +233,65 @@ impl FileState {
     }
 
     fn restore_parts(&mut self, parts: Vec<ChangePart>, context: &mut RestoreContext<'_>) -> Option<()> {
-        let mut buffered: BTreeMap<u64, Vec<(u64, BufferedRun)>> = BTreeMap::new();
         let mut stored = BTreeMap::new();
         for part in parts {
+            let is_spilled = matches!(part, ChangePart::SpilledBlock(_));
             match part {
                 ChangePart::Page(PagePart { number, start, cell, length, written }) => {
                     let page = Page { start, data: context.buffers.inherit(cell, length)? };
                     self.dirty.inherit(number, page, &written, context.budget);
                 }
-                ChangePart::BufferedPiece { sequence, mut offset, runs } => {
-                    for run in runs {
-                        let end = offset + run.length as u64;
-                        buffered.entry(sequence).or_default().push((std::mem::replace(&mut offset, end), run));
+                ChangePart::BufferedBlock { sequence, runs } => {
+                    self.sealed.insert(&restore_block(sequence, &runs, context)?);
+                }
+                ChangePart::SpilledBlock(pieces) | ChangePart::StoredBlock(pieces) => {
+                    for piece in pieces {
+                        let piece = piece.restore(&mut stored, context.claims);
+                        if is_spilled {
+                            piece.block.advance(&[BlockStatus::Stored], BlockStatus::Failed);
+                        }
+                        self.sealed.put(piece);
                     }
                 }
-                ChangePart::SpilledPiece(piece) => {
-                    let piece = piece.restore(&mut stored, context.claims);
-                    piece.block.advance(&[BlockStatus::Stored], BlockStatus::Failed);
-                    self.sealed.put(piece);
-                }
-                ChangePart::StoredPiece(piece) => self.sealed.put(piece.restore(&mut stored, context.claims)),
             }
-        }
-        for (sequence, runs) in buffered {
-            self.sealed.insert(&restore_block(sequence, runs, context)?);
         }
         Some(())
     }
 }
 
-fn part_of_piece(piece: &BlockPiece) -> Option<(ChangePart, PartHolds)> {
-    let block = &piece.block;
-    let Some(runs) = block.runs_in(piece.at, piece.length) else {
-        // In this order: an upload may end meanwhile, and only then changes the location.
-        let is_stored = block.status() == BlockStatus::Stored;
-        let stored = piece.as_stored().expect("a block is in memory or in a segment");
-        let part = if is_stored { ChangePart::StoredPiece(stored) } else { ChangePart::SpilledPiece(stored) };
-        return Some((part, PartHolds { _cells: Vec::new(), _block: Some(block.clone()) }));
-    };
-    let mut cells = Vec::with_capacity(runs.len());
-    let mut buffered = Vec::with_capacity(runs.len());
-    for run in runs {
-        let (cell, at) = run.cell?;
-        buffered.push(BufferedRun { cell: cell.address(), at, length: run.data.len() });
-        cells.push(cell);
+/// `None` if some of the bytes end with this process.
+fn part_of_block(block: &Arc<SealedBlock>, pieces: &[&BlockPiece]) -> Option<(ChangePart, PartHolds)> {
+    let mut cells: Vec<CellHold> = Vec::new();
+    let mut runs = Vec::with_capacity(pieces.len());
+    let mut is_private = false;
+    let is_in_memory = pieces.iter().all(|piece| {
+        let mut offset = piece.offset;
+        let add = |run: &ByteRun, range: Range<usize>| {
+            let Some((cell, at)) = &run.cell else { return is_private = true };
+            runs.push(BufferedRun { offset, cell: cell.address(), at: at + range.start, length: range.len() });
+            offset += range.len() as u64;
+            if cells.last().is_none_or(|last| last.address() != cell.address()) {
+                cells.push(cell.clone());
+            }
+        };
+        block.visit_runs(piece.at, piece.length, add).is_some()
+    });
+    if is_in_memory {
+        let part = ChangePart::BufferedBlock { sequence: block.sequence, runs };
+        return (!is_private).then_some((part, PartHolds { _cells: cells, _block: None }));
     }
-    let part = ChangePart::BufferedPiece { sequence: block.sequence, offset: piece.offset, runs: buffered };
-    Some((part, PartHolds { _cells: cells, _block: None }))
+    // In this order: an upload may end meanwhile, and only then changes the location.
+    let is_stored = block.status() == BlockStatus::Stored;
+    let location = block.location().expect("a block is in memory or in a segment");
+    let stored = pieces.iter().map(|piece| piece.stored_at(location)).collect();
+    let part = if is_stored { ChangePart::StoredBlock(stored) } else { ChangePart::SpilledBlock(stored) };
+    Some((part, PartHolds { _cells: Vec::new(), _block: Some(block.clone()) }))
 }
 
-/// Makes a block of what is left of a predecessor's. Each run comes with its offset in the file.
-fn restore_block(
-    sequence: u64,
-    mut saved: Vec<(u64, BufferedRun)>,
-    context: &RestoreContext<'_>,
-) -> Option<Arc<SealedBlock>> {
-    saved.sort_unstable_by_key(|(offset, _)| *offset);
+/// Makes a block of what is left of a predecessor's.
+fn restore_block(sequence: u64, saved: &[BufferedRun], context: &RestoreContext<'_>) -> Option<Arc<SealedBlock>> {
     let mut lengths: BTreeMap<CellAddress, usize> = BTreeMap::new();
-    for (_, run) in &saved {
+    for run in saved {
         let length = lengths.entry(run.cell).or_default();
         *length = (run.at + run.length).max(*length);
     }
@@ -296,9 +303,8 @@ fn restore_block(
         let cell = buffer.hold().map(|cell| (cell, 0));
         cells.insert(address, ByteRun { offset: 0, data: buffer.freeze(), cell });
     }
-    let runs = saved
-        .iter()
-        .map(|(offset, run)| ByteRun { offset: *offset, ..cells[&run.cell].slice(run.at, run.at + run.length) });
+    let runs =
+        saved.iter().map(|run| ByteRun { offset: run.offset, ..cells[&run.cell].slice(run.at, run.at + run.length) });
     Some(SealedBlock::new(sequence, runs.collect(), context.budget.overdraw(bytes)))
 }
 

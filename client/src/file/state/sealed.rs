@@ -6,7 +6,8 @@
 //! - The ranges in the map do not overlap.
 //! - A block is always readable: from memory until it is stored, and from its segment afterwards.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -192,28 +193,25 @@ impl SealedBlock {
     /// The range `[at, at + length)` of the block's data. Returns `None` if it is no longer in
     /// memory.
     pub(crate) fn bytes(&self, at: u64, length: u64) -> Option<Vec<Bytes>> {
-        self.parts(at, length, |run, from, to| run.data.slice(from..to))
+        let mut parts = Vec::new();
+        self.visit_runs(at, length, |run, range| parts.push(run.data.slice(range)))?;
+        Some(parts)
     }
 
-    /// The same, as runs.
-    pub(super) fn runs_in(&self, at: u64, length: u64) -> Option<Vec<ByteRun>> {
-        self.parts(at, length, ByteRun::slice)
-    }
-
-    fn parts<T>(&self, at: u64, length: u64, slice: impl Fn(&ByteRun, usize, usize) -> T) -> Option<Vec<T>> {
+    /// The same, as ranges of runs.
+    pub(super) fn visit_runs(&self, at: u64, length: u64, mut visit: impl FnMut(&ByteRun, Range<usize>)) -> Option<()> {
         let contents = self.lock();
         let runs = &contents.memory.as_ref()?.runs;
         let first = runs.partition_point(|(start, run)| start + run.data.len() as u64 <= at);
-        let mut parts = Vec::new();
         for (start, run) in &runs[first..] {
             let end = start + run.data.len() as u64;
             let (from, to) = (at.max(*start), (at + length).min(end));
             if from >= to {
                 break;
             }
-            parts.push(slice(run, (from - start) as usize, (to - start) as usize));
+            visit(run, (from - start) as usize..(to - start) as usize);
         }
-        Some(parts)
+        Some(())
     }
 
     fn lock(&self) -> MutexGuard<'_, Contents> {
@@ -266,8 +264,12 @@ impl StoredPiece {
 
 impl BlockPiece {
     pub(super) fn as_stored(&self) -> Option<StoredPiece> {
+        self.block.location().map(|location| self.stored_at(location))
+    }
+
+    pub(super) fn stored_at(&self, location: SegmentLocation) -> StoredPiece {
         let BlockPiece { offset, length, at, ref block } = *self;
-        Some(StoredPiece { offset, length, at, sequence: block.sequence, location: block.location()? })
+        StoredPiece { offset, length, at, sequence: block.sequence, location }
     }
 
     /// The extent of this piece, given the location of its block.
@@ -291,9 +293,9 @@ impl BlockPiece {
 #[derive(Default)]
 pub(crate) struct SealedMap {
     pieces: BTreeMap<u64, BlockPiece>,
-    /// The offsets at which a piece was added, changed or removed, until a successor's records
+    /// The sequence numbers of the blocks whose pieces have changed, until a successor's records
     /// follow.
-    pub(super) changed: Vec<u64>,
+    pub(super) changed: BTreeSet<u64>,
 }
 
 impl SealedMap {
@@ -325,19 +327,13 @@ impl SealedMap {
     }
 
     fn add(&mut self, piece: BlockPiece) {
-        self.changed.push(piece.offset);
+        self.changed.insert(piece.block.sequence);
         self.pieces.insert(piece.offset, piece);
     }
 
-    /// The piece that begins at `offset`.
-    pub(super) fn piece_at(&self, offset: u64) -> Option<&BlockPiece> {
-        self.pieces.get(&offset)
-    }
-
-    /// Counts a block's pieces as changed, because it has left the memory.
-    pub(super) fn note_moved(&mut self, sequence: u64) {
-        let moved = self.pieces.values().filter(|piece| piece.block.sequence == sequence);
-        self.changed.extend(moved.map(|piece| piece.offset));
+    /// What is left of one block, in file order.
+    pub(super) fn pieces_of(&self, sequence: u64) -> Vec<&BlockPiece> {
+        self.pieces.values().filter(|piece| piece.block.sequence == sequence).collect()
     }
 
     pub(crate) fn remove(&mut self, from: u64, to: u64) {
@@ -346,8 +342,8 @@ impl SealedMap {
                 return;
             }
             let rest = [piece.clip(0, from), piece.clip(to, u64::MAX)];
+            self.changed.insert(piece.block.sequence);
             self.pieces.remove(&start);
-            self.changed.push(start);
             for piece in rest.into_iter().flatten() {
                 self.add(piece);
             }
@@ -389,7 +385,7 @@ impl SealedMap {
     /// Drops the pieces of blocks that were sealed at or before `sequence`.
     pub(crate) fn remove_blocks(&mut self, sequence: u64) {
         let removed = self.pieces.extract_if(.., |_, piece| piece.block.sequence <= sequence);
-        self.changed.extend(removed.map(|(offset, _)| offset));
+        self.changed.extend(removed.map(|(_, piece)| piece.block.sequence));
     }
 
     /// Number of pieces.
@@ -403,6 +399,6 @@ impl SealedMap {
     }
 
     pub(crate) fn clear(&mut self) {
-        self.changed.extend(std::mem::take(&mut self.pieces).into_keys());
+        self.changed.extend(std::mem::take(&mut self.pieces).into_values().map(|piece| piece.block.sequence));
     }
 }
