@@ -22,13 +22,17 @@ impl RangeSet {
         if from >= to {
             return;
         }
-        // Most insertions continue a range.
-        if let Some((_, end)) = self.ranges.range_mut(..=to).next_back().filter(|(_, end)| **end == from) {
-            *end = to;
-            self.bytes += to - from;
-            return;
+        // Most insertions continue a range, or touch none.
+        match self.ranges.range_mut(..=to).next_back() {
+            Some((_, end)) if *end > from => return self.join(from, to),
+            Some((_, end)) if *end == from => *end = to,
+            _ => drop(self.ranges.insert(from, to)),
         }
-        let (mut start, mut end) = (from, to);
+        self.bytes += to - from;
+    }
+
+    /// Replaces the ranges that `[start, end)` touches by one.
+    fn join(&mut self, mut start: u64, mut end: u64) {
         while let Some((&s, &e)) = self.ranges.range(..=end).next_back() {
             if e < start {
                 break;

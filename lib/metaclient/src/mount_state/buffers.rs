@@ -221,7 +221,7 @@ impl WriteBuffer {
         }
     }
 
-    /// Writes within the capacity. A gap before `at` is filled with zeros.
+    /// Writes within the capacity. A gap before `at` has arbitrary bytes, which nobody may use.
     pub fn put(&mut self, at: usize, data: &[u8]) {
         let end = at + data.len();
         assert!(end <= self.capacity(), "a buffer does not grow");
@@ -235,7 +235,6 @@ impl WriteBuffer {
             BufferMemory::Shared { cell, length } => {
                 // SAFETY: the cell stays mapped while it is owned, and only `self` can reach it.
                 let memory = unsafe { std::slice::from_raw_parts_mut(cell.memory.as_ptr(), end) };
-                memory[at.min(*length)..at].fill(0);
                 memory[at..].copy_from_slice(data);
                 *length = end.max(*length);
             }
@@ -324,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn reused_cell_shows_no_earlier_bytes_and_a_held_one_is_not_reused() {
+    fn cell_is_reused_only_after_its_last_hold() {
         let buffers = open(&new_file());
         let mut first = buffers.take(1024);
         first.put(0, b"secret");
@@ -333,9 +332,8 @@ mod tests {
         drop(first);
         assert_ne!(buffers.take(1024).hold().unwrap().address(), address);
         drop(hold);
-        let mut second = buffers.take(1024);
-        second.put(6, b"!");
-        assert_eq!((second.hold().unwrap().address(), &second[..]), (address, &b"\0\0\0\0\0\0!"[..]));
+        let second = buffers.take(1024);
+        assert_eq!((second.hold().unwrap().address(), second.len()), (address, 0));
     }
 
     #[test]
