@@ -50,10 +50,10 @@ impl Client {
     /// Whether a lease on the file proves that a read of this range misses no write of another
     /// client. A lease on the file's directory proves that too.
     pub fn is_current(&self, handle: HandleId, range: FileRange) -> Result<bool, FsError> {
-        let inode = self.shared.files.inode(handle)?;
-        let since = self.refreshed(handle)?;
-        Ok(self.shared.files.has_alone(handle, range)?
-            || self.meta().covers(inode, since) && !self.is_written_elsewhere(inode, since))
+        let file = &self.shared.files.handle(handle)?.file;
+        let since = file.refreshed();
+        Ok(self.shared.files.has_alone(file, range)
+            || self.meta().covers(file.inode, since) && !self.is_written_elsewhere(file.inode, since))
     }
 
     /// Makes the earlier writes of all other clients to a range visible to the handle's reads.

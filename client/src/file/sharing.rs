@@ -300,11 +300,10 @@ impl Files {
 
     /// Whether no other client can have changed a range without this client's knowledge, because it
     /// has the range to itself.
-    pub(crate) fn has_alone(&self, id: HandleId, range: FileRange) -> Result<bool, FsError> {
-        let file = &self.handle(id)?.file;
-        Ok(file.query(|state| state.leases_read(range))
+    pub(crate) fn has_alone(&self, file: &OpenFile, range: FileRange) -> bool {
+        file.query(|state| state.leases_read(range))
             || is_snapshot_inode(file.inode)
-            || self.metadata.delegated_attr(file.inode).is_some())
+            || self.metadata.delegated_attr(file.inode).is_some()
     }
 
     /// See [`crate::Client::refresh_range`].

@@ -13,8 +13,8 @@ use super::KernelRequest;
 
 impl KernelRequest {
     fn is_fresh(&self, inode: InodeId, handle: u64, range: FileRange) -> Result<bool, FsError> {
-        let since = self.client.refreshed(HandleId(handle))?;
-        Ok(self.client.is_current(HandleId(handle), range)? || self.attr_lease(inode, since).is_some())
+        let handle = HandleId(handle);
+        Ok(self.client.is_current(handle, range)? || self.attr_lease(inode, self.client.refreshed(handle)?).is_some())
     }
 
     /// Has other mounts commit their writes to a range, unless a lease proves that there are none.
