@@ -128,7 +128,10 @@ pub async fn run_scenario(name: &str, world: Arc<World>) {
             return page_bases::after_a_failure(&job).await;
         }
         "pinned_bases" => return page_bases::beyond_the_copies(&job).await,
-        "silent_rank" => return rows::write_beside_a_silent_rank(&job).await,
+        "silent_rank" => {
+            rows::write_beside_a_silent_rank(&job).await;
+            return rows::overwrite_while_cut_off(&job).await;
+        }
         "ranks" => return ranks::write_own_ranges(&job).await,
         "rendezvous" => return ranks::meet_through_a_file(&job).await,
         _ => {}

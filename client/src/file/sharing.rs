@@ -14,9 +14,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use pando_metaclient::Moment;
 use pando_metaclient::meta::SharedAnswer;
 use pando_metaclient::snapshot_inodes::is_snapshot_inode;
+use pando_metaclient::{BootInstant, Moment};
 use pando_types::request::{Content, FileAccess, FileIntent, ShareFile, WriteGrant};
 use pando_types::{Attr, Errno, ErrorKind, FileRange, FsError, InodeId};
 
@@ -68,7 +68,17 @@ impl Files {
 
     /// Whether a change of this range must first get a lease.
     pub(super) fn lacks_lease(&self, state: &FileState, range: FileRange) -> bool {
-        !state.has_lease(range) && self.metadata.has_write_leases()
+        (!state.has_lease(range) || self.doubts_lease(state)) && self.metadata.has_write_leases()
+    }
+
+    /// Others take the lease of a silent client. A later write would share the guard of a version
+    /// before theirs, and be refused.
+    fn doubts_lease(&self, state: &FileState) -> bool {
+        state.shared_inode().is_some_and(|inode| {
+            self.waits_for_leases.load(Ordering::Relaxed)
+                && self.metadata.has_write_leases()
+                && self.metadata.was_cut_off(inode, BootInstant::now())
+        })
     }
 
     pub(crate) fn has_writer(&self, inode: InodeId) -> bool {
@@ -176,6 +186,10 @@ impl Files {
     pub(super) async fn acquire(self: &Arc<Self>, file: &Arc<OpenFile>, intent: FileIntent) -> Result<bool, FsError> {
         let FileIntent::Write(wanted) = intent else { return self.request_lease(file, intent).await };
         let mut strides = file.acquiring.lock().await;
+        if file.query(|state| self.doubts_lease(state)) {
+            file.with(FileState::lose_lease);
+            self.pause_for_shard().await?;
+        }
         if !file.query(|state| state.has_lease(wanted)) {
             self.request_lease(file, FileIntent::Write(strides.widen(wanted, Instant::now()))).await?;
             strides.note_answer(Instant::now());
@@ -199,8 +213,7 @@ impl Files {
             Ok(FileAccess { attr, grant: Some(grant), .. }) if !grant.is_uninterrupted => {
                 file.with(|state| state.decline_lease(grant, &attr));
                 drop(request);
-                // New changes must not share the guard of old ones, which would refuse them all.
-                if !self.commit_for_others(file).await {
+                if !self.commit_interrupted(file).await? {
                     self.add_lease(file, grant, LeaseOrigin::Shard, mark);
                 }
             }
@@ -229,6 +242,22 @@ impl Files {
             }
         }
         Ok(true)
+    }
+
+    /// Commits the changes of an interrupted lease, because new changes would share their guard and
+    /// be refused with them. Returns false if asking for the lease again would not help.
+    async fn commit_interrupted(self: &Arc<Self>, file: &Arc<OpenFile>) -> Result<bool, FsError> {
+        if self.commit_for_others(file).await {
+            return Ok(true);
+        }
+        let failure = file.query(|state| (!state.is_abandoned() && !state.is_lost()).then(|| state.last_failure()));
+        match failure.filter(is_outage) {
+            Some(_) if self.waits_for_shard(file) && !self.metadata.is_confirmed(file.inode) => {
+                self.pause_for_shard().await.map(|()| true)
+            }
+            Some(error) => Err(error),
+            None => Ok(false),
+        }
     }
 
     pub(super) fn waits_for_shard(&self, file: &OpenFile) -> bool {

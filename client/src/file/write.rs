@@ -286,7 +286,8 @@ impl Files {
     fn missing_lease(&self, state: &FileState, handle: &FileHandle, part: WritePart<'_>) -> Option<FileIntent> {
         let placed = FileRange { offset: part.offset, length: part.data.len() as u64 };
         let range = if handle.mode.append { FileRange::ALL } else { placed };
-        if part.is_ordered || !self.lacks_lease(state, range) {
+        // An append overwrites nothing, so it can use a lease that may have been taken.
+        if part.is_ordered || handle.mode.append && state.has_lease(range) || !self.lacks_lease(state, range) {
             None
         } else if !handle.mode.append {
             Some(state.intent_to_write(range))

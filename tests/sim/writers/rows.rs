@@ -141,6 +141,30 @@ pub async fn sync_mappings_in_outages(job: &Job) {
     }
 }
 
+/// A rank is cut off and loses its lease. It then overwrites a row that another has synced since.
+pub async fn overwrite_while_cut_off(job: &Job) {
+    let table = Table::open(job, RANKS).await;
+    let silent = &job.machines[0];
+    for state in [LinkState::Down, LinkState::LosesAnswers] {
+        let pass = job.unique();
+        table.write_row(0, 0, pass + 2).await.unwrap();
+        table.files[0].sync().await.unwrap();
+        silent.link.set(state);
+        table.write_row(1, 0, pass + 1).await.unwrap();
+        table.files[1].sync().await.unwrap();
+        let repair = async {
+            sleep(OUTAGE).await;
+            silent.link.set(LinkState::Up);
+        };
+        let overwrite = async {
+            try_join_all((0..RANKS).map(|row| table.write_row(0, row, pass))).await?;
+            table.files[0].sync().await
+        };
+        futures::join!(overwrite, repair).0.expect("the later write stays");
+        table.check(pass).await.unwrap();
+    }
+}
+
 /// A rank is cut off with unsaved rows before any other has opened the file.
 pub async fn write_beside_a_silent_rank(job: &Job) {
     let [silent, other, _] = &job.machines[..] else { unreachable!("a job has three machines") };

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use pando_types::command::WriteGuard;
 use pando_types::limits::PACKED_FILE_BYTES_MAX;
 use pando_types::request::{CLAIMED_RANGES_MAX, FileIntent, LEASED_RANGES_MAX, WriteGrant};
-use pando_types::{Attr, FileRange, RangeSet};
+use pando_types::{Attr, FileRange, InodeId, RangeSet};
 
 use crate::file::state::FileState;
 use crate::file::state::pending::PendingChange;
@@ -48,6 +48,11 @@ impl FileState {
 
     pub(crate) fn last_grant(&self) -> u64 {
         self.lease.grant
+    }
+
+    /// The file, if it has had other writers.
+    pub(crate) fn shared_inode(&self) -> Option<InodeId> {
+        self.lease.is_shared.then_some(self.attr.inode)
     }
 
     pub(crate) fn is_shared(&self) -> bool {
