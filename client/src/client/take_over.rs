@@ -46,6 +46,8 @@ impl Client {
             // Write-back may commit a file before all others are open again.
             self.shared.locks.fence_files(&locks);
             let mut redelivery = self.namespace.delegations().begin_redelivery().await?;
+            // Once this client polls, a new leader grants others what it has not claimed.
+            files.claim_inherited();
 
             let changes = self.meta().resume_session().await;
             let is_request = |change: &InheritedChange| matches!(change.record.cause, ChangeCause::Request(_));

@@ -241,6 +241,14 @@ impl Files {
         self.earlier_appends.get(&handle).filter(|kept| kept.0.request == request)?.0.written
     }
 
+    /// Starts to tell the leaders of the predecessor's uncommitted changes.
+    pub(crate) fn claim_inherited(self: &Arc<Self>) {
+        if self.metadata.has_write_leases() {
+            self.table.uncommitted().iter().for_each(|file| file.with(|state| state.inherit_lease()));
+            self.start_claims(self.table.uncommitted());
+        }
+    }
+
     /// Fetches the content maps, records the losses, and makes the handles usable.
     pub(crate) async fn reopen(
         self: &Arc<Self>,
@@ -254,10 +262,8 @@ impl Files {
         }
         self.earlier_appends.retain(|handle, _| self.handles.contains_key(handle));
         drop(claims);
-        if self.metadata.has_write_leases() {
-            self.table.uncommitted().iter().for_each(|file| file.with(|state| state.inherit_lease()));
-            self.start_claims(self.table.uncommitted());
-        }
+        // Again, because the shard may have got the names of delegated files only now.
+        self.claim_inherited();
         // The writers' next calls return only after this, and others may publish their files then.
         self.save_or_report_closed().await;
         tokio::time::timeout(REPORT_WAIT_MAX, self.report_losses()).await.ok();

@@ -36,6 +36,8 @@ pub(crate) struct OwnHoldings {
     number: u64,
     /// A split may have copied a declaration to a shard that the session has yet to join.
     has_declared: bool,
+    /// The predecessor's written files are not known yet, so a new leader must wait in every slot.
+    is_taking_over: bool,
 }
 
 struct ShardHoldings {
@@ -52,12 +54,14 @@ impl OwnHoldings {
     pub(crate) fn begin_session(&mut self) {
         self.shards.clear();
         self.has_declared = false;
+        self.is_taking_over = false;
     }
 
     /// The shards may have any declaration of a predecessor, with a number below `first_number`.
     pub(crate) fn continue_session(&mut self, first_number: u64) {
         self.number = first_number;
         self.has_declared = true;
+        self.is_taking_over = true;
     }
 
     pub(crate) fn note_joined(&mut self, shard: ShardId) {
@@ -109,6 +113,7 @@ impl OwnHoldings {
 
     pub(crate) fn note_written(&mut self, slots: impl Iterator<Item = SlotId>) {
         self.written = slots.collect();
+        self.is_taking_over = false;
     }
 
     pub(crate) fn is_away(&self, shard: ShardId) -> bool {
@@ -131,7 +136,9 @@ impl OwnHoldings {
             SlotMask::of(slots.iter().flat_map(|(first, last)| times.range(first..=last)).map(|(slot, _)| *slot))
         };
         let used = within(&self.used);
-        let holdings = if shard != ShardId(0) && used.union(within(&self.open)) == SlotMask::NONE {
+        let holdings = if self.is_taking_over {
+            Holdings::ANY
+        } else if shard != ShardId(0) && used.union(within(&self.open)) == SlotMask::NONE {
             Holdings::Away
         } else {
             let written = slots.iter().flat_map(|(first, last)| self.written.range(first..=last));

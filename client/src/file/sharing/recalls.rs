@@ -193,7 +193,7 @@ impl Files {
     /// The files for whose claims or pins a new leader must wait.
     pub(crate) fn written_inodes(&self) -> Vec<InodeId> {
         let is_written =
-            |state: &FileState| state.lease_origin().is_some() || state.claim().is_some() || state.has_mapped_pages();
+            |state: &FileState| state.lease_origin().is_some() || !state.is_clean() || state.has_mapped_pages();
         self.table.all().iter().filter(|file| file.query(is_written)).map(|file| file.inode).collect()
     }
 
