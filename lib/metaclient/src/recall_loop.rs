@@ -28,6 +28,8 @@ const TTL: Duration = Duration::from_millis(DELEGATION_TTL_MS);
 const MARGIN: Duration = Duration::from_millis(200);
 /// While the leader is being searched, a server that takes longer to answer is passed over.
 const SEARCH_ATTEMPT: Duration = Duration::from_millis(400);
+/// A longer silence is an outage, from which other clients may return later than this one.
+const ELECTION_TIME_MAX: Duration = Duration::from_secs(6);
 /// The wait after a poll of a shard that does not know the session.
 const UNKNOWN_PAUSE: Duration = Duration::from_millis(500);
 /// How long an attachment waits for the claims of uncommitted changes. Others wait for it.
@@ -47,6 +49,7 @@ pub(crate) fn start(connection: &Arc<ClusterConnection>, session: &Arc<ClientSes
             knows_leader: false,
             confirmed: BootInstant::now(),
             has_leases: true,
+            heard: BootInstant::now(),
         };
         let worker = connection.router.supervisor.for_shard(shard.0).worker(WorkerKind::Recalls);
         connection.workers.spawn(WorkerKind::Recalls.name(), recalls.run(worker, Arc::downgrade(connection)));
@@ -77,6 +80,8 @@ struct RecallLoop {
     confirmed: BootInstant,
     /// The shard's leases have not been dropped since then.
     has_leases: bool,
+    /// The time of the last answer, also of a refusal.
+    heard: BootInstant,
 }
 
 impl RecallLoop {
@@ -105,10 +110,14 @@ impl RecallLoop {
     async fn round(&mut self, connection: &Arc<ClusterConnection>) -> Result<(), FsError> {
         self.listener.keeps = connection.leases.are_enabled() && self.session.has_joined(self.shard);
         self.listener.waits = connection.outage_timeout().is_some();
+        self.listener.was_cut_off = self.heard.elapsed() > ELECTION_TIME_MAX;
         let sent = BootInstant::now();
         let timeout = if self.has_leases { (TTL - MARGIN).saturating_sub(self.confirmed.elapsed()) } else { TTL };
         let answer = self.poll(connection, Instant::now() + timeout).await;
         self.knows_leader = answer.is_ok();
+        if !answer.as_ref().is_err_and(|error| error.kind == ErrorKind::Unavailable) {
+            self.heard = BootInstant::now();
+        }
         // Before the answer confirms the shard's leases.
         self.follow_map(connection);
         let error = match answer {

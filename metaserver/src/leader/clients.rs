@@ -22,6 +22,10 @@ use super::recall_queue::RecallQueue;
 
 /// How long a client may rely on its leases and delegations after it has sent a poll.
 pub(super) const POLL_TTL: Duration = Duration::from_millis(DELEGATION_TTL_MS);
+/// After an outage that has hit all clients, one may come back this much later than the first.
+pub(super) const RECONNECT_TIME_MAX: Duration = Duration::from_secs(10);
+/// The write leases of a silent client end after this time, if its session has not ended them.
+pub(super) const SILENT_TIME_MAX: Duration = Duration::from_secs(600);
 /// A client's recall queue is dropped after this long without a poll.
 const QUEUE_IDLE_MAX: Duration = Duration::from_secs(60);
 /// The least time between two searches for idle recall queues.

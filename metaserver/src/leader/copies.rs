@@ -39,8 +39,7 @@ impl Leader {
     ) -> Result<ConfirmedReads, FsError> {
         if level >= FeatureLevel::WRITE_LEASES {
             for read in reads.iter().filter(|read| !read.leases.is_empty()) {
-                self.find_old_leases().await?;
-                self.wait_for_old_leases(read.session, SlotMask::ALL).await;
+                self.wait_for_claims(read.session, SlotMask::ALL).await?;
             }
         }
         let mut confirmed = self.confirm_reads(reads).await?;

@@ -107,8 +107,7 @@ impl Leader {
         if dead.is_empty() {
             return Ok(());
         }
-        self.find_old_leases().await?;
-        self.wait_for_old_leases(SessionId::LEADER, SlotMask::of(dead.iter().map(|id| id.slot()))).await;
+        self.wait_for_claims(SessionId::LEADER, SlotMask::of(dead.iter().map(|id| id.slot()))).await?;
         self.pins.lock().sweep(Instant::now());
         let view = self.replica.kv.view();
         let is_gone = |file| matches!(read::getattr(&view, file), Err(ReadError::Refused(Errno::ENOENT)));

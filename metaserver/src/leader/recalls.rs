@@ -70,6 +70,9 @@ impl Leader {
     ) -> Poll {
         self.clients.renew(session);
         self.clients.set_gives_up(session, !listener.waits);
+        if listener.was_cut_off {
+            self.note_outage();
+        }
         let mut poll = self.clients.begin_poll(session, listener, self.replica.group.term(), Instant::now());
         poll.has_recalls |= self.clients.has_lock_recalls(session);
         poll.has_recalls |= self.note_writer_poll(session, summary.as_ref());

@@ -211,6 +211,7 @@ async fn close_silent(leader: &Leader, ttl: Duration, reloaded: &mut Option<Inst
         read.inspect_err(|error| warn!(%shard, %error, "cannot read the list of sessions yet"))?;
         *reloaded = Some(Instant::now());
     }
+    leader.check_old_leases();
     leader.close_evicted().await;
     leader.close_expired(ttl).await.inspect_err(|error| warn!(%shard, %error, "cannot end a silent session yet"))?;
     leader.note_silence(ttl).await

@@ -181,20 +181,13 @@ impl Leader {
         }
     }
 
-    /// Waits until the clients of an earlier leader have claimed their uncommitted changes.
-    async fn wait_for_claims(&self, inode: InodeId, session: SessionId) -> Result<(), FsError> {
-        self.find_old_leases().await?;
-        self.wait_for_old_leases(session, SlotMask::of([inode.slot()])).await;
-        Ok(())
-    }
-
     /// Recalls and grants what a request needs. The caller then reads the file.
     pub(crate) async fn share_file(&self, session: SessionId, request: &ShareFile) -> Result<Sharing, FsError> {
         let inode = request.inode;
         if let FileIntent::Claim { ranges, since } = &request.intent {
             return self.claim(inode, session, ranges, *since).await.map(|()| Sharing::Ready(Granted::default()));
         }
-        self.wait_for_claims(inode, session).await?;
+        self.wait_for_claims(session, SlotMask::of([inode.slot()])).await?;
         if self.file_size(inode).is_none() {
             return Ok(Sharing::Ready(Granted::default()));
         }
@@ -299,6 +292,9 @@ impl Leader {
         let ShareCall { inode, session, .. } = call;
         if range.length == 0 || !self.is_live(session).await? {
             return Ok(Some(Granted::default()));
+        }
+        if self.may_get_late_claim(inode) {
+            self.writer_table().shared.insert(inode, Instant::now());
         }
         let mut queued = self.enqueue(call, range, WaiterRole::Writer);
         loop {

@@ -9,6 +9,7 @@ use tokio::time::sleep;
 use super::file::{SimFile, WRITE, read_file};
 use super::job::Job;
 use super::link::LinkState;
+use crate::faults::repair_all;
 
 const UNSTAGED: OpenMode = OpenMode { staged: false, ..WRITE };
 const FILE_BYTES: usize = 2 << 20;
@@ -17,6 +18,9 @@ pub async fn keep_the_order_of_calls(job: &Job) {
     for is_write in [false, true] {
         use_during(job, is_write, Duration::ZERO, store_outage(job)).await;
         use_during(job, is_write, Duration::from_secs(5), network_outage(job)).await;
+        for lateness in [Duration::ZERO, Duration::from_secs(7)] {
+            use_during(job, is_write, Duration::from_secs(5), server_outage(job, lateness)).await;
+        }
     }
 }
 
@@ -37,6 +41,18 @@ async fn network_outage(job: &Job) {
     all().skip(1).for_each(|machine| machine.link.set(LinkState::Up));
     sleep(Duration::from_secs(4)).await;
     job.machines[0].link.set(LinkState::Up);
+}
+
+/// The leader changes, and the machine with the changes crashes meanwhile.
+async fn server_outage(job: &Job, lateness: Duration) {
+    let outage = Duration::from_secs(20);
+    sleep(Duration::from_millis(100)).await;
+    job.world.nodes().into_iter().for_each(|node| job.world.crash(node));
+    let repair = async {
+        sleep(outage).await;
+        repair_all(&job.world).await;
+    };
+    tokio::join!(biased; job.machines[0].crash(outage + lateness), repair);
 }
 
 async fn use_during(job: &Job, is_write: bool, delay: Duration, outage: impl Future<Output = ()>) {

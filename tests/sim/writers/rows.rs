@@ -168,11 +168,15 @@ pub async fn overwrite_while_cut_off(job: &Job) {
 /// A rank is cut off with unsaved rows before any other has opened the file.
 pub async fn write_beside_a_silent_rank(job: &Job) {
     let [silent, other, _] = &job.machines[..] else { unreachable!("a job has three machines") };
-    for delay in [Duration::from_secs(1), OUTAGE] {
+    for (delay, changes_leader) in [(Duration::from_secs(1), false), (OUTAGE, false), (OUTAGE, true)] {
         let inode = job.shared_file().await;
         let file = SimFile::open(silent, inode, UNSTAGED).await.unwrap();
         file.write(0, &[1; 20_000]).await.unwrap();
         silent.link.set(LinkState::Down);
+        if changes_leader {
+            job.world.nodes().into_iter().for_each(|node| job.world.crash(node));
+            repair_all(&job.world).await;
+        }
         sleep(delay).await;
         for row in 1..=3 {
             let file = SimFile::open(other, inode, UNSTAGED).await.unwrap();

@@ -234,6 +234,9 @@ pub struct Listener {
     /// Whether the client waits through outages, and so needs its open files after its session.
     #[serde(with = "Since::<4>")]
     pub waits: bool,
+    /// The client's polls have had no answer for longer than an election takes.
+    #[serde(with = "Since::<4>")]
+    pub was_cut_off: bool,
 }
 
 /// The leases, delegations and file locks that a shard's leader recalls from a client.

@@ -1,7 +1,8 @@
 //! The leases of earlier leaders, which a new leader does not know.
 //!
 //! The state says in which slots each session may have some. A change there waits until the client
-//! has attached to this leader, and so has dropped them, or until they have expired.
+//! has attached to this leader, and so has dropped them, or until they have expired. After an
+//! outage the wait is longer for clients that may have uncommitted changes to claim.
 //!
 //! Invariant: the work does not grow with the number of waiting changes.
 
@@ -12,12 +13,12 @@ use std::time::Duration;
 use pando_engine::{Kv, read};
 use pando_metrics::Wait;
 use pando_types::holdings::{Holdings, SlotMask};
-use pando_types::{FsError, SessionId};
+use pando_types::{FsError, InodeId, SessionId};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::leader::Leader;
-use crate::leader::clients::POLL_TTL;
+use crate::leader::clients::{POLL_TTL, RECONNECT_TIME_MAX, SILENT_TIME_MAX};
 
 /// The pause between two checks of the sessions grows with their number, within these limits.
 const PAUSE_PER_SESSION: Duration = Duration::from_micros(200);
@@ -28,6 +29,8 @@ const PAUSE_MAX: Duration = Duration::from_millis(100);
 pub(super) struct OldLeases {
     /// The latest term in which all leases of earlier leaders are known to be dropped or expired.
     clean_term: AtomicU64,
+    /// The latest term in which a client has returned from an outage.
+    outage_term: AtomicU64,
     unattached: Mutex<Option<Unattached>>,
 }
 
@@ -41,6 +44,8 @@ struct Unattached {
     /// The slots of at least one session, and of at least two.
     of_one: SlotMask,
     of_two: SlotMask,
+    /// The slots of the sessions that have not come in time.
+    of_late: SlotMask,
 }
 
 impl Unattached {
@@ -68,6 +73,7 @@ impl Leader {
                     sessions: all.into_iter().map(|(session, holdings)| (session, holdings.leased_slots())).collect(),
                     of_one: SlotMask::ALL,
                     of_two: SlotMask::ALL,
+                    of_late: SlotMask::NONE,
                 });
             }
             Ok(())
@@ -77,12 +83,31 @@ impl Leader {
 
     /// Waits until no client other than `by` relies on a lease of an earlier leader in `slots`.
     pub(crate) async fn wait_for_old_leases(&self, by: SessionId, slots: SlotMask) {
-        while let Some(next_check) = self.old_leases_block(by, slots) {
+        while let Some(next_check) = self.old_leases_block(by, slots).filter(|_| self.may_have_unknown_clients()) {
             Box::pin(Wait::Recall.during(tokio::time::sleep_until(next_check))).await;
         }
     }
 
-    /// Returns when to ask again, if the change must wait.
+    /// Waits until the clients other than `by` have repeated their claims and pins in `slots`.
+    pub(crate) async fn wait_for_claims(&self, by: SessionId, slots: SlotMask) -> Result<(), FsError> {
+        self.find_old_leases().await?;
+        while let Some(next_check) = self.old_leases_block(by, slots) {
+            Box::pin(Wait::Recall.during(tokio::time::sleep_until(next_check))).await;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn note_outage(&self) {
+        self.leases.old.outage_term.store(self.replica.group.term(), Ordering::Release);
+    }
+
+    /// How long after the start of its term this leader waits for claims.
+    fn claim_time(&self) -> Duration {
+        let follows_outage = self.leases.old.outage_term.load(Ordering::Acquire) == self.replica.group.term();
+        if follows_outage { RECONNECT_TIME_MAX } else { POLL_TTL }
+    }
+
+    /// Returns when to ask again, if a client other than `by` is still awaited in `slots`.
     fn old_leases_block(&self, by: SessionId, slots: SlotMask) -> Option<Instant> {
         let old = &self.leases.old;
         let mut unattached = old.unattached.lock();
@@ -99,9 +124,6 @@ impl Leader {
 
     /// Forgets the sessions that have attached, ended or given up their slots.
     fn check_sessions(&self, unattached: &mut Unattached) {
-        if unattached.since.elapsed() > POLL_TTL {
-            unattached.sessions.clear();
-        }
         let view = self.replica.kv.view();
         unattached.of_one = SlotMask::NONE;
         unattached.of_two = SlotMask::NONE;
@@ -116,6 +138,11 @@ impl Leader {
             unattached.of_one = unattached.of_one.union(*slots);
             *slots != SlotMask::NONE
         });
+        if unattached.since.elapsed() > self.claim_time() {
+            unattached.sessions.clear();
+            unattached.of_late = std::mem::replace(&mut unattached.of_one, SlotMask::NONE);
+            unattached.of_two = SlotMask::NONE;
+        }
         let pause = PAUSE_PER_SESSION * unattached.sessions.len() as u32;
         unattached.next_check = Instant::now() + pause.clamp(PAUSE_MIN, PAUSE_MAX);
     }
@@ -129,6 +156,17 @@ impl Leader {
         }
         let has_looked = old.unattached.lock().as_ref().is_some_and(|known| known.term == term);
         !has_looked || self.old_leases_block(by, SlotMask::ALL).is_some()
+    }
+
+    /// Finds the late sessions before they expire.
+    pub(crate) fn check_old_leases(&self) {
+        self.old_leases_block(SessionId::LEADER, SlotMask::NONE);
+    }
+
+    /// Whether a client that this leader has waited for in vain may have changes of a file.
+    pub(crate) fn may_get_late_claim(&self, file: InodeId) -> bool {
+        let is_late = |known: &Unattached| known.of_late.has(file.slot()) && known.since.elapsed() <= SILENT_TIME_MAX;
+        self.leases.old.unattached.lock().as_ref().is_some_and(is_late)
     }
 
     /// Whether a client that polls may not have reached this leader yet.

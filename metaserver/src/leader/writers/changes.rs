@@ -4,6 +4,7 @@
 //! and no lease is granted while it is on its way to the log.
 
 use pando_types::command::{CommitContent, FileCommit};
+use pando_types::holdings::SlotMask;
 use pando_types::{Command, FileRange, FsError, InodeId, RangeSet, SessionId};
 
 use super::QueuedRequest;
@@ -65,7 +66,7 @@ impl Leader {
             });
         }
         let Some(first) = changes.first() else { return Ok(Vec::new()) };
-        self.wait_for_claims(first.inode, session).await?;
+        self.wait_for_claims(session, SlotMask::of([first.inode.slot()])).await?;
         let is_commit = matches!(command, Command::Commit(_) | Command::CommitLogged(..) | Command::CommitGuarded(..));
         let call = self.begin_call(first.inode, session, None);
         let mut running = Vec::new();

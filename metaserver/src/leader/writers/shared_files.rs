@@ -7,12 +7,12 @@ use std::time::Duration;
 use pando_types::{InodeId, SlotId};
 use tokio::time::Instant;
 
+use crate::leader::clients::SILENT_TIME_MAX;
+
 /// A file is remembered for at least this long, which covers the longest outages,
 const HALF_TIME_MAX: Duration = Duration::from_secs(24 * 3600);
 /// or until this many others have followed it. They take about a MiB.
 const HALF_FILES_MAX: usize = 64 << 10;
-/// How long a revoked delegation counts: as long as the write leases of a silent client.
-const REVOKED_TIME_MAX: Duration = Duration::from_secs(600);
 
 /// A young and an old half. When the young half is full or aged, it replaces the old half.
 #[derive(Default)]
@@ -36,7 +36,7 @@ impl SharedFiles {
 
     /// Adds an existing file that gets a writer, if a revoked delegation may have included it.
     pub fn note_writer(&mut self, file: InodeId, now: Instant) {
-        if self.revoked.get(&file.slot()).is_some_and(|at| now < *at + REVOKED_TIME_MAX) {
+        if self.revoked.get(&file.slot()).is_some_and(|at| now < *at + SILENT_TIME_MAX) {
             self.insert(file, now);
         }
     }

@@ -15,16 +15,12 @@ use tokio::time::Instant;
 use super::file::{FileWriters, RECENT_TIME};
 use super::shared_files::SharedFiles;
 use crate::leader::OpenSummary;
-use crate::leader::clients::POLL_TTL;
+use crate::leader::clients::{POLL_TTL, RECONNECT_TIME_MAX, SILENT_TIME_MAX};
 
 /// The least time between two searches for a client's closed files, and for gone clients.
 const SWEEP_PAUSE: Duration = Duration::from_millis(500);
-/// The leases of a silent client end after this time, if its session has not ended them.
-const SILENT_TIME_MAX: Duration = Duration::from_secs(600);
 /// Clients poll every second. If none is heard for this long, the leader may be the one cut off.
 const UNHEARD_TIME_MIN: Duration = Duration::from_secs(2);
-/// After such a time, holders may come back this much later than the first client.
-const RECONNECT_TIME_MAX: Duration = Duration::from_secs(10);
 /// A client whose polls do not say which files are open is asked for its leases beyond this many.
 const UNLISTED_LEASES_MAX: usize = 4096;
 
