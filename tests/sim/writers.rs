@@ -102,7 +102,7 @@ pub async fn run_scenario(name: &str, world: Arc<World>) {
             return job.check_nothing_leaks().await;
         }
         "crashed_buffers" => return crashed_files::crash_each_machine(&job).await,
-        "first_write" => return cut_off::write_first_in_a_cut(&job).await,
+        "first_write" => return cut_off::write_first_in_cuts(&job).await,
         "common_outages" => return common_outages::keep_the_order_of_calls(&job).await,
         "cut_off_files" => return cut_off::keep_files(&job).await,
         "ordered" => return ordered_calls::run_without_faults(&job).await,

@@ -209,6 +209,7 @@ impl Files {
             answer = self.ask_for_lease(file, intent) => answer,
             () = self.wait_for_silence(file, is_append) => Err(FsError::unavailable("the file's shard does not answer")),
         };
+        let must_wait = || !is_append && (self.waits_for_shard(file) || self.waits_for_first_lease(file));
         match answer {
             Ok(FileAccess { attr, grant: Some(grant), .. }) if !grant.is_uninterrupted => {
                 file.with(|state| state.decline_lease(grant, &attr));
@@ -229,8 +230,8 @@ impl Files {
                 return Ok(false);
             }
             // The shard has ended the session, and the next attempt has a new one.
-            Ok(_) if self.waits_for_shard(file) => self.pause_for_shard().await?,
-            Err(error) if is_outage(&error) && !is_append && self.waits_for_shard(file) => {
+            Ok(_) if must_wait() => self.pause_for_shard().await?,
+            Err(error) if is_outage(&error) && must_wait() => {
                 let file = self.metadata.path(file.inode);
                 tracing::warn!(file, %error, "a write waits for the metadata servers; other mounts may write this file");
                 self.pause_for_shard().await?;
@@ -266,6 +267,11 @@ impl Files {
             && self.metadata.has_write_leases()
     }
 
+    /// Another client may have written without a history, which would refuse the commit.
+    fn waits_for_first_lease(&self, file: &OpenFile) -> bool {
+        self.waits().has_no_limit() && !file.query(FileState::was_sole_writer)
+    }
+
     pub(super) async fn pause_for_shard(&self) -> Result<(), FsError> {
         if self.metadata.is_given_up() {
             return Err(FsError::unavailable("the client has ended or is shut out, so it gets no write lease"));
@@ -285,14 +291,11 @@ impl Files {
 
     /// Completes when a write should go on without its shard.
     async fn wait_for_silence(&self, file: &OpenFile, is_append: bool) {
-        let may_go_on = |state: &FileState| {
-            // Another client may have written without a history, which would refuse the commit.
-            let is_safe = is_append || state.was_sole_writer();
-            !state.may_have_other_writers() && (is_safe || !self.workers.supervisor().waits().has_no_limit())
-        };
+        let may_go_on =
+            || !file.query(FileState::may_have_other_writers) && (is_append || !self.waits_for_first_lease(file));
         loop {
             tokio::time::sleep(SILENT_SHARD_WAIT).await;
-            if file.query(may_go_on) && !self.metadata.is_confirmed(file.inode) {
+            if may_go_on() && !self.metadata.is_confirmed(file.inode) {
                 return;
             }
         }

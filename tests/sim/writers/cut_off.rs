@@ -54,8 +54,15 @@ pub async fn keep_files(job: &Job) {
     }
 }
 
+/// The longer cuts outlast the session.
+pub async fn write_first_in_cuts(job: &Job) {
+    for seconds in [0, 30, 45, 120] {
+        write_first_in_a_cut(job, Duration::from_secs(seconds)).await;
+    }
+}
+
 /// The other rank is the file's only writer so far, so its commit leaves no write history.
-pub async fn write_first_in_a_cut(job: &Job) {
+async fn write_first_in_a_cut(job: &Job, cut: Duration) {
     let inode = job.shared_file().await;
     let machine = &job.machines[0];
     let late = SimFile::open(machine, inode, UNSTAGED).await.unwrap();
@@ -67,6 +74,7 @@ pub async fn write_first_in_a_cut(job: &Job) {
         let file = SimFile::open(&job.machines[1], inode, UNSTAGED).await.unwrap();
         file.write(100_000, &[2; 100_000]).await.unwrap();
         file.close().await.unwrap();
+        sleep(cut).await;
         machine.link.set(LinkState::Up);
     };
     let (written, ()) = tokio::join!(late.write(0, &[1; 100_000]), other_rank);
