@@ -236,6 +236,8 @@ impl Files {
                 tracing::warn!(file, %error, "a write waits for the metadata servers; other mounts may write this file");
                 self.pause_for_shard().await?;
             }
+            // The client ends, and may have reported already that all its data is saved.
+            Err(error) if is_outage(&error) && self.waits().is_stopped() => return Err(error),
             answer => {
                 tracing::debug!(inode = %file.inode, error = ?answer.err(), "a file is written without a lease");
                 self.add_lease(file, whole_file(0), LeaseOrigin::Assumed, self.grants.mark());

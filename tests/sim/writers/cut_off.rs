@@ -59,6 +59,23 @@ pub async fn write_first_in_cuts(job: &Job) {
     for seconds in [0, 30, 45, 120] {
         write_first_in_a_cut(job, Duration::from_secs(seconds)).await;
     }
+    stop_during_a_first_write(job).await;
+}
+
+async fn stop_during_a_first_write(job: &Job) {
+    let inode = job.shared_file().await;
+    let machine = &job.machines[0];
+    let file = SimFile::open(machine, inode, UNSTAGED).await.unwrap();
+    read_file(&job.observer, inode).await.unwrap();
+    machine.link.set(LinkState::Down);
+    let stop = async {
+        sleep(Duration::from_secs(10)).await;
+        machine.client().waits().stop();
+        sleep(Duration::from_secs(10)).await;
+        machine.client().close().await.ok();
+    };
+    let (written, ()) = tokio::join!(file.write(0, b"late"), stop);
+    assert!(written.is_err(), "a mount that ends has accepted a write that it cannot save");
 }
 
 /// The other rank is the file's only writer so far, so its commit leaves no write history.
