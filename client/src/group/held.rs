@@ -3,6 +3,7 @@
 //! Not here: which pieces make room (`held/index.rs`). Invariant: a piece that fails a check is
 //! dropped, and a disk that fails or hangs only makes the member decline.
 
+mod arena;
 pub(crate) mod disk;
 mod index;
 pub(super) mod memory;

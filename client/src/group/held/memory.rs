@@ -8,13 +8,13 @@ use std::ops::Range;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 
-use memmap2::{Advice, MmapOptions, MmapRaw, UncheckedAdvice};
 use nix::errno::Errno;
 use nix::libc;
 use pando_segments::ReadBuffer;
 use pando_types::cache_group::message::{BLOCK_BYTES, BlockChecks, PIECE_BYTES, PieceHeader, PieceId};
 use rustix::pipe::{PipeFlags, SpliceFlags, fcntl_setpipe_size, pipe_with, splice};
 
+use super::arena::ArenaSlot;
 use super::{HeldPiece, add_to_header, checks_of};
 use crate::group::blocks::{self, PieceBlocks};
 
@@ -23,8 +23,7 @@ const PIPE_BYTES_MAX: usize = 256 << 10;
 
 pub(super) struct LazyPiece {
     header: PieceHeader,
-    /// Of one size for all pieces, so that the kernel joins the mappings and fills their gaps.
-    mapping: MmapRaw,
+    slot: ArenaSlot,
 }
 
 /// Passes blocks to a socket without a copy: a pipe carries only references to their pages.
@@ -39,20 +38,11 @@ pub(in crate::group) struct PagePipe {
 
 impl LazyPiece {
     fn new(is_whole: bool) -> io::Result<LazyPiece> {
-        let mapping = MmapRaw::from(MmapOptions::new().len(PIECE_BYTES as usize).no_reserve_swap().map_anon()?);
-        // A huge page would take memory for absent blocks. This fails on a kernel that has none.
-        let _ = mapping.advise(Advice::NoHugePage);
-        mapping.advise(Advice::DontDump)?;
-        mapping.advise(Advice::DontFork)?;
+        let slot = ArenaSlot::new()?;
         if is_whole {
-            // The kernel takes back a huge page in one step, so the job hardly waits for it. These
-            // are only hints, and the second needs Linux 5.14.
-            let _ = mapping.advise(Advice::HugePage);
-            let _ = mapping.advise(Advice::PopulateWrite);
-            // The pages stay. With equal advice the mappings join again; a process has few of them.
-            let _ = mapping.advise(Advice::NoHugePage);
+            slot.populate();
         }
-        Ok(LazyPiece { header: PieceHeader::default(), mapping })
+        Ok(LazyPiece { header: PieceHeader::default(), slot })
     }
 
     pub fn read(&self, piece: PieceId, blocks: Range<u32>) -> io::Result<PieceBlocks> {
@@ -61,7 +51,7 @@ impl LazyPiece {
         let length = blocks::length(piece, blocks, checks.segment_bytes);
         let bytes = ReadBuffer::new(length).filled_by(|buffer| {
             // SAFETY: both ranges have this length, and no thread writes while `self` is borrowed.
-            unsafe { self.mapping.as_ptr().add(offset(first, length)).copy_to(buffer.as_mut_ptr(), length) };
+            unsafe { self.slot.as_mut_ptr().add(offset(first, length)).copy_to(buffer.as_mut_ptr(), length) };
         });
         Ok(PieceBlocks { piece, first, checks, bytes })
     }
@@ -100,10 +90,10 @@ impl PagePipe {
 
     fn fill(&mut self) -> io::Result<()> {
         let memory = self.piece.memory.read();
-        let mapping = &memory.as_ref().expect("a piece keeps its memory").mapping;
-        let start = mapping.as_mut_ptr().wrapping_add(self.waiting.start);
+        let slot = &memory.as_ref().expect("a piece keeps its memory").slot;
+        let start = slot.as_mut_ptr().wrapping_add(self.waiting.start);
         let pages = libc::iovec { iov_base: start.cast(), iov_len: self.waiting.len() };
-        // SAFETY: the range lies in the mapping. This is the pipe's write end, so it is only read.
+        // SAFETY: the range lies in the slot. This is the pipe's write end, so it is only read.
         let queued = unsafe { libc::vmsplice(self.write_end.as_raw_fd(), &pages, 1, libc::SPLICE_F_NONBLOCK) };
         self.queued_bytes = Errno::result(queued)?.cast_unsigned();
         self.waiting.start += self.queued_bytes;
@@ -120,10 +110,10 @@ pub(super) fn write(piece: &HeldPiece, blocks: &PieceBlocks) -> io::Result<()> {
     };
     if add_to_header(&mut lazy.header, blocks) {
         let offset = offset(blocks.first, length);
-        // SAFETY: the range lies in the mapping, which is locked, and no reference points into it.
+        // SAFETY: the range lies in the slot, which is locked, and no reference points into it.
         unsafe {
-            lazy.mapping.as_mut_ptr().add(offset).copy_from(blocks.bytes.as_ptr(), length);
-            lazy.mapping.unchecked_advise_range(UncheckedAdvice::Free, offset, length)?;
+            lazy.slot.as_mut_ptr().add(offset).copy_from(blocks.bytes.as_ptr(), length);
+            lazy.slot.free_lazily(offset, length)?;
         }
         piece.publish(&lazy.header);
     }
@@ -134,21 +124,4 @@ fn offset(block: u32, length: usize) -> usize {
     let offset = block as usize * BLOCK_BYTES as usize;
     assert!(offset + length <= PIECE_BYTES as usize, "the blocks lie in the piece");
     offset
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn whole_and_partial_pieces_share_their_mappings() {
-        let pieces = Vec::from_iter((0..64).map(|number| LazyPiece::new(number % 2 == 0).unwrap()));
-        let has_piece = |line: &&str| {
-            let (start, end) = line.split_once(' ').unwrap().0.split_once('-').unwrap();
-            let range = usize::from_str_radix(start, 16).unwrap()..usize::from_str_radix(end, 16).unwrap();
-            pieces.iter().any(|piece| range.contains(&piece.mapping.as_ptr().addr()))
-        };
-        let mappings = std::fs::read_to_string("/proc/self/maps").unwrap().lines().filter(has_piece).count();
-        assert!(mappings <= 16, "{mappings} mappings");
-    }
 }
