@@ -1,6 +1,7 @@
 //! The pure policy that turns samples of memory into a pressure level.
 //!
-//! Any one signal raises the level. Stalls are counted over 2 s.
+//! Any one signal raises the level. Stalls are counted over 2 s. On a larger host or group, the
+//! percentages are those of 256 GiB.
 //!
 //! | level | host available | group free | some tasks stalled | all tasks stalled |
 //! | --- | --- | --- | --- | --- |
@@ -85,6 +86,10 @@ pub(crate) const WINDOW: Duration = Duration::from_secs(2);
 /// other group that has reached its own limit.
 const HOST_SHORT_PERCENT: u64 = 25;
 
+/// Free memory is measured against at most this much. A mount with buffers of 16 GiB is no danger
+/// to a job that leaves twice as much, however large the job is.
+const SCALE_BYTES_MAX: u64 = 256 << 30;
+
 impl Level {
     /// The budget at this level, given the full budget `most_bytes` and the minimum `floor_bytes`.
     pub fn buffer_bytes(self, most_bytes: u64, floor_bytes: u64) -> u64 {
@@ -140,13 +145,13 @@ impl Governor {
     }
 
     fn wanted(&mut self, signals: &MemorySignals) -> Level {
-        let available = percent(signals.available_bytes, signals.total_bytes);
+        let available = percent(signals.available_bytes, signals.total_bytes.min(SCALE_BYTES_MAX));
         let mut level = by_room(available, [10, 5, 2]);
-        if available < HOST_SHORT_PERCENT {
+        if percent(signals.available_bytes, signals.total_bytes) < HOST_SHORT_PERCENT {
             level = level.max(by_stalls(signals.stalls));
         }
         let Some(group) = signals.group else { return level };
-        let room = percent(group.limit_bytes.saturating_sub(group.used_bytes), group.limit_bytes);
+        let room = percent(group.limit_bytes.saturating_sub(group.used_bytes), group.limit_bytes.min(SCALE_BYTES_MAX));
         let killed = self.killed.replace(group.killed).is_some_and(|before| before < group.killed);
         let killed = if killed { Level::Critical } else { Level::Free };
         level.max(by_room(room, [15, 8, 2])).max(by_stalls(group.stalls)).max(killed)
@@ -215,6 +220,26 @@ mod tests {
         assert_eq!(governor.decide(&killed, Duration::ZERO), Level::Free, "earlier kills do not count");
         killed.group.as_mut().unwrap().killed = 4;
         assert_eq!(governor.decide(&killed, Duration::ZERO), Level::Critical);
+    }
+
+    #[test]
+    fn large_host_or_group_is_judged_by_its_free_bytes() {
+        let level = |signals| Governor::default().decide(&signals, Duration::ZERO);
+        let host = |free_gib: u64| MemorySignals {
+            total_bytes: 2048 * GIB,
+            available_bytes: free_gib * GIB,
+            ..MemorySignals::default()
+        };
+        let group = |free_gib: u64| {
+            let used_bytes = (1024 - free_gib) * GIB;
+            let group = GroupSample { limit_bytes: 1024 * GIB, used_bytes, ..GroupSample::default() };
+            MemorySignals { group: Some(group), ..host(1000) }
+        };
+        let all = [Level::Free, Level::Caution, Level::Pressure, Level::Critical];
+        assert_eq!([36, 25, 12, 5].map(host).map(level), all);
+        assert_eq!([39, 38, 20, 5].map(group).map(level), all);
+        let stalls = Stalls { some_ms: 200, full_ms: 0 };
+        assert_eq!(level(MemorySignals { stalls, ..host(400) }), Level::Pressure);
     }
 
     #[test]
