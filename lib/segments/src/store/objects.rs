@@ -341,7 +341,10 @@ impl Objects {
             drop(running);
             super::metrics::count_try(operation, try_began.into_std(), tried.as_ref().err());
             let mut failure = match tried {
-                Ok(value) => return Ok(value),
+                Ok(value) => {
+                    self.throttle.note_success();
+                    return Ok(value);
+                }
                 Err(failure) => failure,
             };
             if !matches!(failure, RequestFailure::Missing | RequestFailure::Short) {
@@ -362,7 +365,7 @@ impl Objects {
                     }
                 }
                 (RequestFailure::Other(SegmentError::Busy { .. }), _) => {
-                    self.throttle.slow_down();
+                    self.throttle.note_busy();
                     busy += 1;
                     if let Some(pause) = self.policy.busy_pause(busy, first_began.elapsed()) {
                         tracing::debug!(?operation, busy, ?pause, "the object store is busy");
