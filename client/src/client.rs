@@ -15,6 +15,7 @@ mod outages;
 mod project_list;
 mod projects;
 mod publishing;
+mod read_advice;
 mod remove_tree;
 mod sharing;
 mod snapshots;

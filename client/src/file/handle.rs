@@ -2,6 +2,8 @@
 //!
 //! Not here: the state that all handles of an inode share (`open_file.rs`, `state.rs`).
 
+use std::time::Instant;
+
 use pando_types::Attr;
 use serde::{Deserialize, Serialize};
 
@@ -57,4 +59,32 @@ pub(crate) enum OpenView {
     Current,
     /// The same, with a lease that tells a client without cached directories of later ones.
     Leased,
+}
+
+/// The caches that may answer a read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ReadCaches {
+    All,
+    /// The local cache and the cache group. Of the buffers, only what was fetched after the open.
+    Direct {
+        opened: Instant,
+    },
+    /// None, except for what was fetched after the open.
+    Store {
+        opened: Instant,
+    },
+}
+
+impl ReadCaches {
+    pub(crate) fn needs_store(self) -> bool {
+        matches!(self, ReadCaches::Store { .. })
+    }
+
+    /// Chunks whose fetch has begun before this time are ignored.
+    pub(crate) fn memory_since(self) -> Option<Instant> {
+        match self {
+            ReadCaches::All => None,
+            ReadCaches::Direct { opened } | ReadCaches::Store { opened } => Some(opened),
+        }
+    }
 }

@@ -20,7 +20,7 @@ use pando_types::{Extent, FileRange, FsError, RangeSet};
 use tokio::sync::RwLockReadGuard;
 
 use crate::file::Files;
-use crate::file::handle::HandleId;
+use crate::file::handle::{HandleId, ReadCaches};
 use crate::file::mapped::unwanted::{Unwanted, UnwantedPages};
 use crate::file::metadata::is_outage;
 use crate::file::open_file::OpenFile;
@@ -245,7 +245,7 @@ impl Files {
     }
 
     async fn read_padded(self: &Arc<Self>, file: &Arc<OpenFile>, range: FileRange) -> Result<Vec<u8>, FsError> {
-        let mut bytes = self.read_stored(file, None, range.offset, range.length).await?.to_vec();
+        let mut bytes = self.read_stored(file, ReadCaches::All, range.offset, range.length).await?.to_vec();
         bytes.resize(range.length as usize, 0);
         Ok(bytes)
     }

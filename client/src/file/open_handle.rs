@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use pando_types::FsError;
 
-use crate::file::handle::{HandleId, OpenMode};
+use crate::file::handle::{HandleId, OpenMode, ReadCaches};
 use crate::file::open_file::OpenFile;
 use crate::file::state::FileState;
 use crate::use_counters::UseCounter;
@@ -15,7 +15,9 @@ pub(crate) struct FileHandle {
     pub(crate) id: HandleId,
     pub(crate) file: Arc<OpenFile>,
     pub(crate) mode: OpenMode,
-    pub(crate) opened: Instant,
+    opened: Instant,
+    /// See [`crate::Client::allow_cached_reads`].
+    allows_cached_reads: AtomicBool,
     /// The number of the last failure that was reported through this handle.
     reported: AtomicU64,
     /// Where its reads and writes are counted for Data Insight.
@@ -34,10 +36,25 @@ impl FileHandle {
             file,
             mode,
             opened: Instant::now(),
+            allows_cached_reads: AtomicBool::new(false),
             reported,
             uses: OnceLock::new(),
             has_written: AtomicBool::new(false),
             append_request: AtomicU64::new(0),
+        }
+    }
+
+    pub(crate) fn allow_cached_reads(&self) {
+        self.allows_cached_reads.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn read_caches(&self) -> ReadCaches {
+        if !self.mode.direct {
+            ReadCaches::All
+        } else if self.allows_cached_reads.load(Ordering::Relaxed) {
+            ReadCaches::Direct { opened: self.opened }
+        } else {
+            ReadCaches::Store { opened: self.opened }
         }
     }
 

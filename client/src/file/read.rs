@@ -31,7 +31,7 @@ use pando_types::{Errno, Extent, FsError, SegmentId};
 
 use crate::cache::pages::ChecksummedFile;
 use crate::file::Files;
-use crate::file::handle::{HandleId, SeekTo};
+use crate::file::handle::{HandleId, ReadCaches, SeekTo};
 use crate::file::open_file::OpenFile;
 use crate::file::read::ahead::ends_extent;
 use crate::file::read::chunks::ChunkKind;
@@ -95,19 +95,25 @@ impl Files {
             return Err(FsError::user(Errno::EBADF));
         }
         self.place_appends(&handle.file, offset.saturating_add(length as u64)).await?;
-        // O_DIRECT bypasses everything that was cached before the open.
-        let since = handle.mode.direct.then_some(handle.opened);
-        let bytes = self.read_file(&handle.file, since, offset, length.min(READ_BYTES_MAX)).await?;
+        let caches = handle.read_caches();
+        let length = length.min(READ_BYTES_MAX);
+        let bytes = self.read_file(&handle.file, caches, offset, length).await?;
         count(&self.segments.traffic.read, bytes.len());
         handle.count_read(bytes.len());
         Ok(bytes)
     }
 
-    /// Cached data that was fetched before `since` is ignored.
+    /// See [`crate::Client::allow_cached_reads`].
+    pub(crate) fn allow_cached_reads(&self, id: HandleId) {
+        if let Ok(handle) = self.handle(id) {
+            handle.allow_cached_reads();
+        }
+    }
+
     async fn read_file(
         self: &Arc<Self>,
         file: &Arc<OpenFile>,
-        since: Option<Instant>,
+        caches: ReadCaches,
         offset: u64,
         length: usize,
     ) -> Result<Bytes, FsError> {
@@ -119,8 +125,9 @@ impl Files {
                 taken.map_err(|e| FsError::unavailable(e.to_string()))?
             }
         };
-        let Some(content) = self.cache_key(file).filter(|content| since.is_none() && offset < content.size()) else {
-            return self.read_stored(file, since, offset, length as u64).await;
+        let Some(content) = self.cache_key(file).filter(|content| !caches.needs_store() && offset < content.size())
+        else {
+            return self.read_stored(file, caches, offset, length as u64).await;
         };
         let (from, to) = ChecksummedFile::around(offset, length as u64);
         let bytes = match Wait::LocalCache.during(self.read_local(file, content, from, to)).await {
@@ -131,7 +138,7 @@ impl Files {
             None => {
                 // Small files are cached by their segments, and counted there.
                 CLIENT.local_cache_misses.inc_by(u64::from(!self.is_cached_by_segment(content.size())));
-                let bytes = self.read_stored(file, None, from, to - from).await?;
+                let bytes = self.read_stored(file, caches, from, to - from).await?;
                 self.cache_pages(file, content, from, &bytes).await;
                 bytes
             }
@@ -143,7 +150,7 @@ impl Files {
     pub(super) async fn read_stored(
         self: &Arc<Self>,
         file: &Arc<OpenFile>,
-        since: Option<Instant>,
+        caches: ReadCaches,
         offset: u64,
         length: u64,
     ) -> Result<Bytes, FsError> {
@@ -155,8 +162,8 @@ impl Files {
             let outages = self.waits().failures();
             let parts = self.plan(file, offset, length).await?;
             let version = file.query(|state| state.version());
-            self.prefetch(file, offset, length, since.is_some());
-            let fetched = self.fetch_parts(file, parts, since).await;
+            self.prefetch(file, offset, length, caches);
+            let fetched = self.fetch_parts(file, parts, caches).await;
             // The time of an outage says nothing about how fast the file changes.
             if self.waits().failures() != outages {
                 begun = Instant::now();
@@ -273,18 +280,18 @@ impl Files {
         &self,
         file: &OpenFile,
         mut parts: Vec<ReadPart>,
-        since: Option<Instant>,
+        caches: ReadCaches,
     ) -> Result<Bytes, ReadError> {
         if let [_] = parts[..] {
             return match parts.remove(0) {
                 ReadPart::Bytes(bytes) => Ok(bytes),
                 ReadPart::Zeros(length) => Ok(Bytes::from(vec![0; length as usize])),
-                ReadPart::Stored(extent) => self.fetch(file, extent, since).await,
+                ReadPart::Stored(extent) => self.fetch(file, extent, caches).await,
             };
         }
         let fetch = |part: ReadPart| async move {
             match part {
-                ReadPart::Stored(extent) => Ok(ReadPart::Bytes(self.fetch(file, extent, since).await?)),
+                ReadPart::Stored(extent) => Ok(ReadPart::Bytes(self.fetch(file, extent, caches).await?)),
                 other => Ok(other),
             }
         };
@@ -303,7 +310,7 @@ impl Files {
 
     /// The bytes of an extent that the file may no longer have. `None` if they are gone.
     pub(super) async fn fetch_extent(&self, file: &OpenFile, extent: Extent) -> Result<Option<Bytes>, FsError> {
-        match self.fetch(file, extent, None).await {
+        match self.fetch(file, extent, ReadCaches::All).await {
             Ok(bytes) => Ok(Some(bytes)),
             Err(ReadError::Missing(_) | ReadError::Moved) => Ok(None),
             Err(ReadError::Unreachable(error)) => Err(error.into()),
@@ -312,17 +319,17 @@ impl Files {
     }
 
     /// The bytes of an extent, from the chunk cache where possible.
-    async fn fetch(&self, file: &OpenFile, extent: Extent, since: Option<Instant>) -> Result<Bytes, ReadError> {
+    async fn fetch(&self, file: &OpenFile, extent: Extent, caches: ReadCaches) -> Result<Bytes, ReadError> {
         let (segment, end) = (extent.segment, extent.segment_offset + extent.length);
         let mut at = extent.segment_offset;
         let mut pieces: Vec<Bytes> = Vec::new();
         while at < end {
-            let piece = match self.read_chunk(file, segment, at..end, since).await {
+            let piece = match self.read_chunk(file, segment, at..end, caches).await {
                 Some(piece) => piece,
                 None => {
                     let to = self.chunks.next_start(segment, at).map_or(end, |start| start.min(end));
                     let offset = extent.offset + (at - extent.segment_offset);
-                    self.fetch_part(file, Extent { offset, length: to - at, segment, segment_offset: at }, since)
+                    self.fetch_part(file, Extent { offset, length: to - at, segment, segment_offset: at }, caches)
                         .await?
                 }
             };
@@ -342,10 +349,10 @@ impl Files {
         file: &OpenFile,
         segment: SegmentId,
         range: Range<u64>,
-        since: Option<Instant>,
+        caches: ReadCaches,
     ) -> Option<Bytes> {
         let chunk = self.chunks.find(segment, range.start, range.end)?;
-        if since.is_some_and(|since| chunk.begun < since) {
+        if caches.memory_since().is_some_and(|since| chunk.begun < since) {
             return None;
         }
         let start = chunk.start;
@@ -366,11 +373,11 @@ impl Files {
     }
 
     /// Reads a part of an extent from the shard, from the local cache or from the store.
-    async fn fetch_part(&self, file: &OpenFile, part: Extent, since: Option<Instant>) -> Result<Bytes, ReadError> {
+    async fn fetch_part(&self, file: &OpenFile, part: Extent, caches: ReadCaches) -> Result<Bytes, ReadError> {
         let segment = part.segment;
         let range = part.segment_offset..part.segment_offset + part.length;
         // Only an imported object has bytes beyond the size of a segment.
-        let is_cached = since.is_none() && range.end <= SEGMENT_BYTES_MAX as u64;
+        let is_cached = !caches.needs_store() && range.end <= SEGMENT_BYTES_MAX as u64;
         let copy = if is_cached { self.shared_copy(file, segment) } else { None };
         if let Some(copy) = &copy
             && let Some(bytes) = Wait::LocalCache.during(self.read_shared(copy, &range)).await
@@ -388,7 +395,7 @@ impl Files {
             LoggedBytes::Moved => return Err(ReadError::Moved),
             LoggedBytes::Stored => {}
         }
-        let fetched = self.fetch_blocks(file, part, since.is_some()).await;
+        let fetched = self.fetch_blocks(file, part, caches.needs_store()).await;
         let FetchedBlocks { start, bytes, store_bytes } = fetched.map_err(|error| self.read_error(file, error))?;
         self.pay_surplus(account, store_bytes.saturating_sub(paid)).await;
         if file.keeps_blocks {

@@ -138,7 +138,7 @@ impl WalkWorker<'_> {
 
     /// Reads a whole file from where it is stored, bypassing the caches.
     pub fn read_direct(&mut self, path: &Path) -> io::Result<()> {
-        self.read_all(open(path, nix::libc::O_DIRECT)?)
+        self.read_all(open(path, nix::libc::O_DIRECT | nix::libc::O_SYNC)?)
     }
 
     /// Reads an open file to its end.

@@ -105,9 +105,19 @@ def test_verify_reads_the_store_and_a_hit_is_free_of_the_read_limit(rig):
     first, second = rig.members(2)
     files = {"set/file": read(first.point / "set/file")}
     rig.fetched_mib()
-    direct = ["dd", f"if={second.point}/set/file", "of=/dev/null", "bs=1M", "iflag=direct"]
-    subprocess.run(direct, check=True)
+    copy = ["dd", f"if={second.point}/set/file", "bs=1M"]
+    assert zlib.crc32(subprocess.check_output([*copy, "iflag=direct"])) == files["set/file"]
+    assert rig.fetched_mib() == 0
+    assert zlib.crc32(subprocess.check_output([*copy, "iflag=direct,sync"])) == files["set/file"]
     assert rig.fetched_mib() >= 16
+    with rig.mounted() as root:
+        draft = harness.run("checkpoint", "begin", root / "step").strip()
+        (root / draft / "file").write_bytes(bytes(range(256)) * 4096 * 4)
+        harness.run("checkpoint", "done", root / "step")
+    read(first.point / "step/file")
+    rig.fetched_mib()
+    harness.run("checkpoint", "verify", second.point / "step")
+    assert rig.fetched_mib() >= 4
     harness.run("qos", "set", first.point / "set", "--read", "1M")
     waits = []
     assert read(rig.member("limited").point / "set/file", waits) == files["set/file"]

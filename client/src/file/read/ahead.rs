@@ -14,6 +14,7 @@ use super::chunks::{ChunkFetch, ChunkKind};
 use super::neighbours::Region;
 use super::prefetch::{FETCH_BYTES, SLOW_WINDOW_MAX, StreamRead};
 use crate::file::Files;
+use crate::file::handle::ReadCaches;
 use crate::file::open_file::OpenFile;
 use crate::file::state::{ByteSource, FileState};
 use crate::group::read::SegmentRead;
@@ -29,16 +30,16 @@ struct ChunkRequest {
 }
 
 impl Files {
-    /// Records a read, and starts the fetches that the policies choose. `is_direct` reads get
-    /// nothing from the reads of other files.
-    pub(super) fn prefetch(self: &Arc<Self>, file: &Arc<OpenFile>, offset: u64, length: u64, is_direct: bool) {
+    /// Records a read, and starts the fetches that the policies choose. Direct reads get nothing
+    /// from the reads of other files.
+    pub(super) fn prefetch(self: &Arc<Self>, file: &Arc<OpenFile>, offset: u64, length: u64, caches: ReadCaches) {
         let file_bytes = file.query(|state| state.size());
         let is_far = self.segments.store.is_far();
         let mut window_max = self.look_ahead_bytes(file.inode);
         if !is_far {
             window_max = window_max.min(SLOW_WINDOW_MAX);
         }
-        if is_far && !is_direct && offset == 0 && file_bytes <= PACKED_FILE_BYTES_MAX as u64 {
+        if is_far && caches == ReadCaches::All && offset == 0 && file_bytes <= PACKED_FILE_BYTES_MAX as u64 {
             self.prefetch_neighbours(file, window_max);
         }
         if self.is_cached_by_segment(file_bytes) {
@@ -48,7 +49,7 @@ impl Files {
         let read = StreamRead { offset, length, file_bytes, window_max, free_bytes, now: Instant::now() };
         let ahead = file.streams.lock().read(read);
         if !ahead.is_empty() {
-            let reached = self.prefetch_range(file, ahead.clone(), is_direct);
+            let reached = self.prefetch_range(file, ahead.clone(), caches.needs_store());
             file.streams.lock().prefetched(ahead.start..reached);
         }
     }

@@ -11,6 +11,7 @@ use pando_types::{Attr, FsError};
 
 use super::READ_BYTES_MAX;
 use crate::file::Files;
+use crate::file::handle::ReadCaches;
 use crate::segments::traffic::count;
 
 impl Files {
@@ -34,7 +35,7 @@ impl Files {
         let has_local_copy = self.cache_key(&file).is_some() || self.is_cached_by_segment(attr.size);
         // No page cache gets these bytes, and the next epoch will want them again.
         file.keeps_blocks = is_whole && !has_local_copy;
-        let bytes = self.read_file(&Arc::new(file), None, offset, length).await?;
+        let bytes = self.read_file(&Arc::new(file), ReadCaches::All, offset, length).await?;
         count(&self.segments.traffic.read, bytes.len());
         Ok(Some(bytes))
     }

@@ -146,6 +146,7 @@ impl KernelRequest {
         if mode.append {
             self.fs.appending.insert(handle);
         }
+        self.fs.choose_read_caches(handle, flags);
         let caching = match mode {
             // Appends stay direct: the kernel splits a cached write, and another append could come
             // between the parts.

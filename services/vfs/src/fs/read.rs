@@ -13,8 +13,8 @@ use bytes::Bytes;
 use pando_client::HandleId;
 use pando_types::{Errno, FileRange, FsError, InodeId};
 
-use super::KernelRequest;
 use super::pages::THREADS_TIME_MAX;
+use super::{KernelRequest, Vfs};
 use crate::limits::POLL_INTERVAL;
 
 /// A truncation takes at most as long as the client retries a call.
@@ -29,6 +29,16 @@ pub struct ReadArgs {
     pub length: u32,
     /// The read fills the page cache, not a program's buffer.
     pub into_pages: bool,
+}
+
+impl Vfs {
+    /// Stored data never changes, so a direct read can use the caches. With `O_SYNC`, a program
+    /// asks for the store itself.
+    pub(super) fn choose_read_caches(&self, handle: HandleId, flags: i32) {
+        if flags & libc::O_DIRECT != 0 && flags & libc::O_SYNC != libc::O_SYNC {
+            self.client.allow_cached_reads(handle);
+        }
+    }
 }
 
 impl KernelRequest {

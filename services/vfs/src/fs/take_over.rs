@@ -139,6 +139,7 @@ impl Vfs {
             local_copies.inherit(inode, id.0);
         }
         self.executing_files.opened(id.0, inode, saved.flags);
+        self.choose_read_caches(id, saved.flags);
         self.repeats.opened.insert(saved.request, id);
         self.handle_records.insert(id.0, record);
     }
