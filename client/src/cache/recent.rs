@@ -33,6 +33,20 @@ impl<K: Hash + Eq, V: Clone> Recent<K, V> {
         generations.young.insert(key, value);
     }
 
+    /// The value of a key, which then counts as inserted now.
+    pub(crate) fn find_or_insert(&self, key: K, make: impl FnOnce() -> V) -> V {
+        let mut generations = self.lock();
+        if let Some(value) = generations.young.get(&key) {
+            return value.clone();
+        }
+        let value = generations.old.remove(&key).unwrap_or_else(make);
+        if generations.young.len() >= self.generation_max {
+            generations.old = std::mem::take(&mut generations.young);
+        }
+        generations.young.insert(key, value.clone());
+        value
+    }
+
     pub(crate) fn find(&self, key: &K) -> Option<V> {
         let generations = self.lock();
         generations.young.get(key).or_else(|| generations.old.get(key)).cloned()

@@ -9,4 +9,10 @@ impl Client {
     pub fn allow_cached_reads(&self, handle: HandleId) {
         self.shared.files.allow_cached_reads(handle);
     }
+
+    /// Whether a read-ahead of the kernel would mostly be waste, because programs take small
+    /// samples from a file that no cache can hold. The kernel should then read single pages.
+    pub fn refuses_read_around(&self, handle: HandleId, offset: u64, length: usize) -> bool {
+        self.shared.files.refuses_read_around(handle, offset..offset.saturating_add(length as u64))
+    }
 }

@@ -1,6 +1,10 @@
 //! Open files over a far store: the requests that they make, and commits through the log.
 
+use pando_types::FileName;
+
 use super::*;
+use crate::file::testing::safetensors_header;
+use crate::memory::pressure::Level;
 
 const APPEND: OpenMode = OpenMode { append: true, ..READ_WRITE };
 
@@ -152,6 +156,89 @@ async fn shuffled_batch_of_one_segment_is_one_request() {
         assert!(bytes == Random::new(page.attr.inode.0).bytes(100_000));
     }
     assert_eq!(setup.faults.calls(StoreOperation::Get), 1);
+}
+
+/// Writes three shards of 24 MiB, as the inodes 2 to 4. Returns the content that each has.
+async fn write_model(setup: &Setup) -> Vec<u8> {
+    let (mut data, _) = safetensors_header([2 * MIB as u64; 12]);
+    data.extend(Random::new(1).bytes(24 * MIB));
+    for number in 1..=3 {
+        let name = FileName::new(format!("model-{number:05}-of-00003.safetensors").as_bytes()).unwrap();
+        setup.server.names.lock().unwrap().insert(name, InodeId(number + 1));
+        setup.write_file(number + 1, &data).await;
+    }
+    data
+}
+
+/// Reads the header of the first shard, and a MiB through each of two handles.
+async fn begin_load(reader: &Arc<Files>, data: &[u8]) {
+    for offset in [0, 10 * MIB, 20 * MIB] {
+        let handle = reader.open_for_test(InodeId(2), READ).await.unwrap().handle;
+        assert!(reader.read(handle, offset as u64, MIB).await.unwrap() == data[offset..offset + MIB]);
+        reader.release(handle).await;
+    }
+}
+
+fn model_reader(setup: &Setup, buffer_bytes: usize) -> Arc<Files> {
+    let buffers = Buffers { bytes: buffer_bytes as u64, ignores_host: true, ..Buffers::default() };
+    Files::start(setup.server.clone(), setup.store.clone(), buffers, false)
+}
+
+fn fetched_mib(reader: &Files) -> u64 {
+    reader.segments.traffic.fetched.load(Ordering::Relaxed) >> 20
+}
+
+#[tokio::test]
+async fn load_of_one_shard_fetches_the_following_ones_once() {
+    let setup = far_setup(64 * MIB).await;
+    let data = write_model(&setup).await;
+    // The content map of a shard has several pages.
+    setup.server.page.store(2, Ordering::Relaxed);
+    let reader = model_reader(&setup, 512 * MIB);
+    begin_load(&reader, &data).await;
+    eventually("all shards are fetched", async || fetched_mib(&reader) >= 72 && reader.fetches.running() == 0).await;
+    for inode in [4, 3] {
+        assert!(read_file(&reader, inode).await == data);
+    }
+    assert_eq!(fetched_mib(&reader), 72);
+}
+
+#[tokio::test]
+async fn model_of_four_times_the_cache_is_fetched_about_once() {
+    let setup = far_setup(64 * MIB).await;
+    let data = write_model(&setup).await;
+    let reader = model_reader(&setup, 54 * MIB);
+    for inode in 2..=4 {
+        assert!(read_file(&reader, inode).await == data);
+    }
+    assert!(fetched_mib(&reader) <= 76, "{} MiB", fetched_mib(&reader));
+    assert!(reader.usage().buffer_bytes_peak <= 54 * MIB as u64);
+}
+
+#[tokio::test]
+async fn plan_fetches_nothing_while_memory_is_short() {
+    let setup = far_setup(64 * MIB).await;
+    let data = write_model(&setup).await;
+    let reader = model_reader(&setup, 512 * MIB);
+    reader.pressure.send_replace(Level::Critical);
+    begin_load(&reader, &data).await;
+    // The steps run meanwhile.
+    assert!(setup.read_elsewhere(4).await == data);
+    assert_eq!(fetched_mib(&reader), 3);
+}
+
+#[tokio::test]
+async fn shard_that_is_rewritten_after_its_prefetch_is_read_new() {
+    let setup = far_setup(64 * MIB).await;
+    let mut data = write_model(&setup).await;
+    let reader = model_reader(&setup, 512 * MIB);
+    begin_load(&reader, &data).await;
+    eventually("all shards are fetched", async || fetched_mib(&reader) >= 72).await;
+    let handle = setup.open(3, READ_WRITE).await;
+    setup.write(handle, 5 * MIB, b"new").await;
+    setup.close(handle).await.unwrap();
+    data[5 * MIB..][..3].copy_from_slice(b"new");
+    assert!(read_file(&reader, 3).await == data);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -12,7 +12,9 @@ use pando_types::command::{Commit, DamageChange, LoggedObject, WriteGuard};
 use pando_types::request::{
     BandwidthGrant, CheckUnchanged, Content, LoggedBytes, PinSegments, ReturnWrites, ShareFile, TakeBandwidth,
 };
-use pando_types::{Attr, Errno, ErrorKind, Extent, FsError, InodeId, ProjectId, SegmentId, SessionId, ShardId};
+use pando_types::{
+    Attr, Errno, ErrorKind, Extent, FileName, FsError, InodeId, ProjectId, SegmentId, SessionId, ShardId,
+};
 
 use crate::file::receipt::{CommitReceipt, CommitSenders, FileFate};
 use crate::segments::metadata::SegmentMetadata;
@@ -150,6 +152,14 @@ pub(crate) trait Metadata: SegmentMetadata {
     /// The directory in which the inode was last seen, unless it was seen in several.
     fn directory(&self, _inode: InodeId) -> Option<InodeId> {
         None
+    }
+    /// A directory and a name that the inode was last seen with. It is slow.
+    fn name(&self, _inode: InodeId) -> Option<(InodeId, FileName)> {
+        None
+    }
+    /// Looks a name up for a prefetch, so an error counts as absence.
+    fn find(&self, _directory: InodeId, _name: FileName) -> BoxFuture<'_, Option<Attr>> {
+        Box::pin(async { None })
     }
     /// The last known path of the inode, for messages.
     fn path(&self, inode: InodeId) -> String {

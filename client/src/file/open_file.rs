@@ -17,6 +17,7 @@ use crate::file::file_record::FileRecord;
 use crate::file::losses::Losses;
 use crate::file::part_records::InheritedParts;
 use crate::file::pinned::PinnedSegments;
+use crate::file::read::plan_table::SharedPlan;
 use crate::file::read::prefetch::ReadStreams;
 use crate::file::state::FileState;
 use crate::file::state::strides::Strides;
@@ -42,6 +43,9 @@ pub(crate) struct OpenFile {
     /// The file has had all writes of other clients at some time after this moment.
     refreshed: Mutex<Moment>,
     pub(crate) streams: Mutex<ReadStreams>,
+    /// Set at the first read of a large file.
+    pub(crate) plan: OnceLock<Arc<SharedPlan>>,
+    pub(crate) other_shards: tokio::sync::OnceCell<Vec<OtherShard>>,
     pub(crate) local: Mutex<Option<CachedCopy>>,
     /// Set at the first miss in the local cache.
     pub(crate) admission: Mutex<Option<Admission>>,
@@ -56,6 +60,12 @@ pub(crate) struct OpenFile {
     losses: Arc<Losses>,
     /// Locked after `state`.
     record: Mutex<RecordSlot>,
+}
+
+/// Another file of the same model. It is only prefetched, and has no handle.
+pub(crate) struct OtherShard {
+    pub(crate) file: OpenFile,
+    pub(crate) has_lower_number: bool,
 }
 
 enum RecordSlot {
@@ -105,6 +115,8 @@ impl OpenFile {
             stores_checked: Mutex::default(),
             refreshed: Mutex::default(),
             streams: Mutex::default(),
+            plan: OnceLock::new(),
+            other_shards: tokio::sync::OnceCell::new(),
             local: Mutex::default(),
             admission: Mutex::default(),
             is_imported: AtomicBool::new(false),

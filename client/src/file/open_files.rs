@@ -33,6 +33,7 @@ use crate::file::orphan_queue::ClosedOrphans;
 use crate::file::projects::accounts::ProjectAccounts;
 use crate::file::read::chunks::ChunkCache;
 use crate::file::read::neighbours::Neighbours;
+use crate::file::read::plan_table::PlanTable;
 use crate::file::state::FileState;
 use crate::file::state::page_copies::PageCopies;
 use crate::file::state::phase::AcceptedAppend;
@@ -94,6 +95,7 @@ pub(crate) struct Files {
     pub(super) closed: Arc<Semaphore>,
     pub(super) fetches: Arc<TransferWindow>,
     pub(super) neighbours: Mutex<Neighbours>,
+    pub(super) plans: PlanTable,
     pub(super) packer: Arc<Packer>,
     pub(super) inline_mover: Arc<InlineMover>,
     pub(super) chunks: Arc<ChunkCache>,

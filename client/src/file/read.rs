@@ -9,9 +9,12 @@
 
 mod ahead;
 pub(super) mod chunks;
+mod file_plan;
 pub(super) mod local_cache;
 mod logged;
 pub(super) mod neighbours;
+pub(super) mod plan_table;
+mod planner;
 pub(super) mod prefetch;
 mod spans;
 mod unopened;
@@ -97,7 +100,15 @@ impl Files {
         self.place_appends(&handle.file, offset.saturating_add(length as u64)).await?;
         let caches = handle.read_caches();
         let length = length.min(READ_BYTES_MAX);
+        // A program that reads directly has a plan of its own.
+        let plan = if handle.mode.direct { None } else { self.plan_of(&handle.file) };
+        if let Some(plan) = &plan {
+            self.follow_plan(&handle.file, plan, id, offset..offset.saturating_add(length as u64));
+        }
         let bytes = self.read_file(&handle.file, caches, offset, length).await?;
+        if let Some(plan) = &plan {
+            self.recognize_format(&handle.file, plan, offset, &bytes);
+        }
         count(&self.segments.traffic.read, bytes.len());
         handle.count_read(bytes.len());
         Ok(bytes)

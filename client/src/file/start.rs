@@ -102,6 +102,7 @@ impl Files {
             closed: Arc::new(Semaphore::new(CLOSED_MAX as usize)),
             fetches,
             neighbours: Mutex::default(),
+            plans: Default::default(),
             chunks,
             kernel_versions: Recent::new(KERNEL_VERSIONS_MAX),
             orphans: ClosedOrphans::default(),

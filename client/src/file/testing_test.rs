@@ -4,6 +4,7 @@
 //! content map. It panics on a commit that no client may send.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -16,7 +17,7 @@ use pando_types::command::{Commit, CommitContent, FileCommit, LoggedObject, SetT
 use pando_types::limits::{EXTENTS_PER_COMMIT_MAX, FILES_PER_COMMIT_MAX, INLINE_BYTES_MAX};
 use pando_types::request::{Content, LoggedBytes};
 use pando_types::{
-    Attr, Errno, Extent, FileKind, FsError, InodeId, OpId, Reply, SegmentId, SessionId, ShardId, Timestamp,
+    Attr, Errno, Extent, FileKind, FileName, FsError, InodeId, OpId, Reply, SegmentId, SessionId, ShardId, Timestamp,
 };
 
 use crate::file::Files;
@@ -48,6 +49,20 @@ impl Random {
         bytes.truncate(length);
         bytes
     }
+}
+
+/// The start of a safetensors file with tensors of these sizes, and their places in that file.
+pub(crate) fn safetensors_header(sizes: impl IntoIterator<Item = u64>) -> (Vec<u8>, Vec<Range<u64>>) {
+    let mut tensors: Vec<Range<u64>> = Vec::new();
+    for size in sizes {
+        let start = tensors.last().map_or(0, |last| last.end);
+        tensors.push(start..start + size);
+    }
+    let entry = |Range { start, end }: &Range<u64>| format!(r#""t{start}": {{"data_offsets": [{start}, {end}]}}"#);
+    let header = format!("{{{}}}", Vec::from_iter(tensors.iter().map(entry)).join(", "));
+    let start = [&(header.len() as u64).to_le_bytes()[..], header.as_bytes()].concat();
+    let base = start.len() as u64;
+    (start, tensors.into_iter().map(|tensor| base + tensor.start..base + tensor.end).collect())
 }
 
 /// Attributes of an empty file.
@@ -105,6 +120,8 @@ pub(crate) struct FakeServer {
     pub(crate) page: AtomicU64,
     /// The registered staging disks.
     pub(crate) staged: Mutex<BTreeMap<SessionId, String>>,
+    /// The entries of the root directory.
+    pub(crate) names: Mutex<HashMap<FileName, InodeId>>,
     pub(crate) takes_logged: AtomicBool,
     pub(crate) is_log_full: AtomicBool,
     logged: Mutex<HashMap<SegmentId, LoggedObject>>,
@@ -284,6 +301,16 @@ impl SegmentMetadata for FakeServer {
 }
 
 impl Metadata for FakeServer {
+    fn name(&self, inode: InodeId) -> Option<(InodeId, FileName)> {
+        let names = self.names.lock().unwrap();
+        names.iter().find(|(_, found)| **found == inode).map(|(name, _)| (InodeId::ROOT, name.clone()))
+    }
+
+    fn find(&self, _directory: InodeId, name: FileName) -> BoxFuture<'_, Option<Attr>> {
+        let inode = self.names.lock().unwrap().get(&name).copied();
+        Box::pin(async move { inode.map(|inode| self.attr(inode)) })
+    }
+
     fn content(&self, inode: InodeId, offset: u64) -> BoxFuture<'_, Result<Content, FsError>> {
         self.pages.fetch_add(1, Ordering::Relaxed);
         let record = self.files.lock().unwrap().get(&inode).cloned();

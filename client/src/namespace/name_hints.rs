@@ -127,6 +127,13 @@ impl NameHints {
         }
     }
 
+    /// A name that an inode was last seen with. Scans all hints.
+    pub(crate) fn name(&self, inode: InodeId) -> Option<(InodeId, FileName)> {
+        let tables = self.lock();
+        let mut all = tables.iter().flat_map(|table| &table.targets);
+        all.find(|(_, (found, _))| *found == inode).map(|(name, _)| name.clone())
+    }
+
     /// The last known path of an inode, possibly partial. Scans all hints, so use it only for
     /// errors.
     pub(crate) fn path(&self, inode: InodeId, root: InodeId) -> String {
@@ -135,10 +142,8 @@ impl NameHints {
             if at == root {
                 return path;
             }
-            let tables = self.lock();
-            let mut all = tables.iter().flat_map(|table| &table.targets);
-            let Some(((parent, name), _)) = all.find(|(_, (found, _))| *found == at) else { break };
-            (path, at) = (format!("/{name}{path}"), *parent);
+            let Some((parent, name)) = self.name(at) else { break };
+            (path, at) = (format!("/{name}{path}"), parent);
         }
         format!("inode {at}{path}")
     }

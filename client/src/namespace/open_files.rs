@@ -11,7 +11,9 @@ use pando_types::command::DamageChange;
 use pando_types::request::{
     BandwidthGrant, CheckUnchanged, Content, LoggedBytes, PinSegments, ReturnWrites, ShareFile, TakeBandwidth,
 };
-use pando_types::{Attr, Errno, Extent, FeatureLevel, FsError, InodeId, ProjectId, SegmentId, SessionId, ShardId};
+use pando_types::{
+    Attr, Errno, Extent, FeatureLevel, FileName, FsError, InodeId, ProjectId, SegmentId, SessionId, ShardId,
+};
 
 use super::Namespace;
 use crate::file::receipt::{CommitReceipt, FileFate};
@@ -240,6 +242,14 @@ impl Metadata for Namespace {
 
     fn directory(&self, inode: InodeId) -> Option<InodeId> {
         self.hints().parent(inode)
+    }
+
+    fn name(&self, inode: InodeId) -> Option<(InodeId, FileName)> {
+        self.hints().name(inode)
+    }
+
+    fn find(&self, directory: InodeId, name: FileName) -> BoxFuture<'_, Option<Attr>> {
+        Box::pin(async move { self.lookup(directory, &name).await.ok() })
     }
 
     fn path(&self, inode: InodeId) -> String {

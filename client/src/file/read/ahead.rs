@@ -1,6 +1,6 @@
 //! Fetches bytes before they are read, in the background and only into free memory.
 //!
-//! Not here: which bytes (`prefetch.rs`, `neighbours.rs` and `spans.rs`).
+//! Not here: which bytes (`prefetch.rs`, `file_plan.rs`, `neighbours.rs` and `spans.rs`).
 //! Invariant: a prefetch that fails is not reported. The read that needs its bytes fetches them.
 
 use std::ops::Range;
@@ -60,14 +60,15 @@ impl Files {
     }
 
     /// Returns the offset up to which the range is taken care of.
-    fn prefetch_range(self: &Arc<Self>, file: &OpenFile, range: Range<u64>, is_direct: bool) -> u64 {
+    pub(super) fn prefetch_range(self: &Arc<Self>, file: &OpenFile, range: Range<u64>, is_direct: bool) -> u64 {
         let (extents, known_end) = file.query(|state| stored_extents(state, range.clone()));
         // A logged segment is mostly not in the store.
         for extent in extents.into_iter().filter(|extent| !extent.segment.is_logged()) {
             let end = extent.segment_offset + extent.length;
             let mut at = extent.segment_offset;
-            while at < end {
-                let to = end.min(at - at % FETCH_BYTES + FETCH_BYTES);
+            while let Some(gap) = self.chunks.first_gap(extent.segment, at..end) {
+                at = gap.start;
+                let to = gap.end.min(at - at % FETCH_BYTES + FETCH_BYTES);
                 let is_last = at == 0 && to == end && file.query(|state| ends_extent(state, extent));
                 let request = ChunkRequest {
                     segment: extent.segment,

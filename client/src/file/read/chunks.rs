@@ -142,6 +142,28 @@ impl ChunkCache {
         self.lock().holding(segment, range.start).is_some_and(|(start, chunk)| start + chunk.length >= range.end)
     }
 
+    /// The first part of a range that only spare chunks hold, or none.
+    pub(crate) fn first_gap(&self, segment: SegmentId, range: Range<u64>) -> Option<Range<u64>> {
+        let index = self.lock();
+        let mut at = range.start;
+        while at < range.end {
+            match index.holding(segment, at) {
+                Some((start, chunk)) if chunk.kind != ChunkKind::Spare => at = start + chunk.length,
+                _ => {
+                    let mut following = index.chunks.range((segment, at + 1)..(segment, range.end));
+                    let next = following.find(|(_, chunk)| chunk.kind != ChunkKind::Spare);
+                    return Some(at..next.map_or(range.end, |(key, _)| key.1));
+                }
+            }
+        }
+        None
+    }
+
+    /// The most bytes that the cache takes.
+    pub(crate) fn share(&self) -> u64 {
+        self.share.load(Ordering::Relaxed)
+    }
+
     /// The bytes that can be prefetched without evicting a chunk that waits for its reader.
     pub(crate) fn free_bytes(&self) -> u64 {
         let mut index = self.lock();

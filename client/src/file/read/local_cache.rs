@@ -141,6 +141,12 @@ impl Files {
         cache.has(content, part.offset..part.end())
     }
 
+    /// Whether the local cache has all of a range of a large file.
+    pub(super) fn has_local_copy(&self, file: &OpenFile, range: &Range<u64>) -> bool {
+        let Some(cache) = &self.local else { return false };
+        self.committed(file).is_some_and(|content| cache.has(content, range.clone()))
+    }
+
     /// Whether a file of this size is cached by its shared segments. Such a file is fetched in
     /// whole checksum blocks, and needs no prefetching.
     pub(super) fn is_cached_by_segment(&self, size: u64) -> bool {

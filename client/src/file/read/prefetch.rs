@@ -29,7 +29,7 @@ const STREAM_READS: u64 = 4;
 /// The most that a new run gets because of earlier ones.
 const USUAL_RUN_MAX: u64 = 32 << 20;
 /// The largest read of the kernel, and all that it reads around a page fault.
-const KERNEL_READ_BYTES: u64 = 1 << 20;
+pub(crate) const KERNEL_READ_BYTES: u64 = 1 << 20;
 /// A read this far behind the end of its run begins another pass. Nearer ones come from programs
 /// that read the file side by side.
 const PASS_BYTES: u64 = 8 << 20;

@@ -52,6 +52,9 @@ impl KernelRequest {
             return self.client.read(HandleId(handle), offset, length).await;
         }
         // After an error in a read-ahead, the kernel asks in the foreground for the page it needs.
+        if length > page_bytes && self.client.refuses_read_around(HandleId(handle), offset, length) {
+            return Err(Errno::ESTALE.into());
+        }
         let is_limited = length > page_bytes && self.client.has_read_limit(inode, length).await;
         let _permit =
             is_limited.then(|| self.fs.limited_read_aheads.try_acquire()).transpose().map_err(|_| Errno::ESTALE)?;
