@@ -92,7 +92,7 @@ impl Adapter {
 
 impl Filesystem for Adapter {
     fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> io::Result<()> {
-        self.fs.set_features(self.negotiation.negotiate(config));
+        self.fs.set_features(self.negotiation.negotiate(config, self.fs.client().buffer_bytes_max()));
         self.gate.set_kernel_resends(self.fs.features().resend);
         self.offer.get_or_init(|| KernelOffer::of(config));
         Ok(())

@@ -7,6 +7,7 @@ use std::path::Path;
 
 use fuser::{InitFlags, KernelConfig, Version};
 use nix::sys::statfs::{ECRYPTFS_SUPER_MAGIC, OVERLAYFS_SUPER_MAGIC, statfs};
+use pando_tasks::MachineLimits;
 use pando_vfs::KernelFeatures;
 use serde::{Deserialize, Serialize};
 
@@ -15,8 +16,6 @@ use crate::limits::DEFAULT_READ_AHEAD_KB;
 
 /// The largest possible request (`fs.fuse.max_pages_limit` is 256).
 const WRITE_BYTES_MAX: u32 = 1 << 20;
-/// Read-ahead and page writes in flight; fuser's 16 is too few for several streams.
-const BACKGROUND_REQUESTS_MAX: u16 = 64;
 /// The first protocol version with `FUSE_NOTIFY_PRUNE`.
 const PRUNE_PROTOCOL: Version = Version(7, 45);
 /// Earlier releases offer shared mappings with direct I/O, but their `msync` fails with EIO.
@@ -122,7 +121,7 @@ pub(crate) struct Negotiation {
 
 impl Negotiation {
     /// Returns the wanted features that the kernel has.
-    pub(crate) fn negotiate(self, config: &mut KernelConfig) -> KernelFeatures {
+    pub(crate) fn negotiate(self, config: &mut KernelConfig, buffer_bytes: u64) -> KernelFeatures {
         let Negotiation { wanted, acls, stack_depth } = self;
         for flag in ALWAYS_WANTED.into_iter().chain(acls.then_some(InitFlags::FUSE_POSIX_ACL)) {
             if config.add_capabilities(flag).is_err() {
@@ -130,7 +129,7 @@ impl Negotiation {
             }
         }
         let _ = config.set_max_write(WRITE_BYTES_MAX);
-        let _ = config.set_max_background(BACKGROUND_REQUESTS_MAX);
+        let _ = config.set_max_background(MachineLimits::background_requests(buffer_bytes));
         KernelFeatures {
             passthrough: wanted.passthrough
                 && config.add_capabilities(InitFlags::FUSE_PASSTHROUGH).is_ok()

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use pando_client::mount_state::{MountState, StateRecord};
 use parking_lot::{Condvar, Mutex};
 
-use crate::mount_options::LOOP_THREADS;
+use crate::mount_options::loop_threads;
 use crate::unanswered::{LatestRequest, OpenRequest};
 
 pub(crate) struct RequestGate {
@@ -105,7 +105,7 @@ impl RequestGate {
 impl ClosedGate {
     /// Whether the process could end without failing a request.
     pub(crate) fn is_quiet(&self) -> bool {
-        let may_end_threads = self.0.kernel_resends() || *self.0.stopped_threads.lock() == LOOP_THREADS;
+        let may_end_threads = self.0.kernel_resends() || *self.0.stopped_threads.lock() == loop_threads();
         may_end_threads && self.0.running.load(Ordering::SeqCst) == 0
     }
 }

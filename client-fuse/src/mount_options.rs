@@ -1,11 +1,8 @@
 //! The options of a mount, and their translation into the options of the kernel.
 
 use fuser::{Config, MountOption, SessionACL};
+use pando_tasks::MachineLimits;
 use pando_vfs::Squash;
-
-/// Two threads double the request rate of one caller. More are slower on two cores, and each holds
-/// a buffer of 16 MiB.
-pub(crate) const LOOP_THREADS: usize = 2;
 
 /// The options of a mount.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -65,6 +62,11 @@ impl Default for MountOptions {
     }
 }
 
+/// The number of fuser's threads. It never changes in a process.
+pub(crate) fn loop_threads() -> usize {
+    MachineLimits::of_process().fuse_threads()
+}
+
 pub(crate) fn fuser_config(options: &MountOptions) -> Config {
     let mut config = Config::default();
     config.mount_options = vec![
@@ -86,7 +88,7 @@ pub(crate) fn fuser_config(options: &MountOptions) -> Config {
     ];
     config.mount_options.extend(choices.into_iter().filter(|(wanted, _)| *wanted).map(|(_, option)| option));
     config.acl = if options.allow_other { SessionACL::All } else { SessionACL::Owner };
-    config.n_threads = Some(LOOP_THREADS);
+    config.n_threads = Some(loop_threads());
     // The kernel aborts the requests of a cloned descriptor when its process dies.
     config.clone_fd = false;
     config

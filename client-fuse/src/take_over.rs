@@ -29,7 +29,7 @@ use crate::adapter::Adapter;
 use crate::features::{KernelOffer, Negotiation};
 use crate::gate::ClosedGate;
 use crate::held_requests::RequestHolder;
-use crate::mount_options::LOOP_THREADS;
+use crate::mount_options::loop_threads;
 use crate::{notifier, unanswered};
 
 /// A hand-over is given up after this time.
@@ -193,7 +193,7 @@ pub(crate) async fn end_with_buffers(adapter: &Adapter, end: impl FnOnce()) -> R
 
 /// Gives each of fuser's threads a request, after which it stops at the gate.
 fn wake_threads(mountpoint: &Path) {
-    for _ in 0..LOOP_THREADS {
+    for _ in 0..loop_threads() {
         let path = mountpoint.to_owned();
         spawn_blocking(move || nix::sys::statvfs::statvfs(&path).is_ok());
     }

@@ -263,7 +263,7 @@ pub const LAYERS: &[Layer] = &[
             "worker",
             "process",
             "registry",
-            "address_cache blocking faults health outage_waits",
+            "address_cache blocking faults health machine_sizes outage_waits",
             "panics run_queue worker_kind",
             "suspension",
         ],

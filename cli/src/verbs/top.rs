@@ -159,6 +159,11 @@ fn show(before: &MetricSample, now: &MetricSample, time: Duration) -> output::Te
         ("free for programs", bytes("host_available_bytes")),
         ("control group", group),
     ];
+    if now.contains_key("fuse_threads") {
+        let sizes =
+            format!("{} FUSE threads, {} bucket requests", number("fuse_threads"), number("bucket_requests_limit"));
+        rows.push(("sizes", sizes));
+    }
     rows.extend(outages(now));
     if now.contains_key("cache_group_members") {
         let [members, failed] = ["cache_group_members", "cache_group_failed_members"].map(number);

@@ -4,6 +4,11 @@ use super::Client;
 use crate::file::handle::HandleId;
 
 impl Client {
+    /// The size of the buffers while the host is not short of memory.
+    pub fn buffer_bytes_max(&self) -> u64 {
+        self.shared.files.buffer_bytes_max
+    }
+
     /// Lets a handle with [`crate::OpenMode::direct`] read from the local cache and the cache
     /// group. Otherwise it reads the store.
     pub fn allow_cached_reads(&self, handle: HandleId) {

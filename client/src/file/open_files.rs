@@ -74,6 +74,8 @@ pub(crate) struct Files {
     pub(crate) workers: WorkerGroup,
     pub(super) segments: Segments,
     pub(super) budget: Arc<Budget>,
+    /// The budget while the host is not short of memory.
+    pub(crate) buffer_bytes_max: u64,
     pub(super) local: Option<Arc<DiskCache>>,
     /// The current memory pressure on the host.
     pub(crate) pressure: watch::Sender<Level>,

@@ -86,6 +86,7 @@ impl Files {
             segments,
             page_copies: PageCopies::new(budget.clone()),
             budget,
+            buffer_bytes_max: buffer_bytes,
             local: buffers.local.clone(),
             pressure: watch::Sender::new(Level::Free),
             signals: Mutex::default(),

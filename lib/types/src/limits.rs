@@ -43,8 +43,8 @@ pub const SEGMENT_BYTES_MAX: usize = 16 << 20;
 pub const OWNERS_PER_SEGMENT_MAX: usize = EXTENTS_PER_COMMIT_MAX;
 /// Bytes of segment checksums that a store caches: enough for about 7,000 of the largest segments.
 pub const FOOTER_CACHE_BYTES: usize = 8 << 20;
-/// Most concurrent requests to a bucket; further ones wait. At 70 MB/s each they carry over
-/// 20 GB/s, and their sockets stay within the usual limit of 1,024 descriptors.
+/// Most concurrent requests to a bucket on a machine with up to 32 cores; further ones wait. Their
+/// sockets stay within the usual limit of 1,024 descriptors.
 pub const STORE_REQUESTS_MAX: usize = 512;
 /// Most concurrent requests to a directory. Each takes a thread.
 pub const DIRECTORY_REQUESTS_MAX: usize = 128;

@@ -7,6 +7,7 @@ use std::os::unix::ffi::OsStrExt;
 
 use pando_client::{Client, Unstored};
 use pando_metrics::Page;
+use pando_tasks::MachineLimits;
 use pando_types::pando_attributes::{FileOrigin, PandoAttribute, RootUid, SnapshotCreated, StagedBytes};
 use pando_types::{Errno, FsError, InodeId};
 
@@ -61,6 +62,13 @@ impl MountReport<'_> {
 
     fn add_own_metrics(&self, page: &mut Page) {
         page.number("read_ahead_bytes", "The kernel's read-ahead for newly opened files", self.read_ahead_bytes);
+        let machine = MachineLimits::of_process();
+        page.number("fuse_threads", "The threads that take the kernel's requests", machine.fuse_threads() as u64);
+        page.number(
+            "bucket_requests_limit",
+            "The most concurrent requests to a bucket",
+            machine.store_requests() as u64,
+        );
         let has_unsaved = u64::from(self.client.has_unsaved_changes());
         page.number("unsaved_changes", "1 if only this mount has some accepted data or directory entries", has_unsaved);
         page.number("mount_crashes_total", "Restarts of the mount after a crash", self.restarts.crashes);

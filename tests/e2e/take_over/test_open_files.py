@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 import harness
 import pytest
 
-from .support import LARGE, errno_of, is_locked, replace
+from .support import LARGE, OLD_KERNEL, errno_of, is_locked, replace
 
 BYTES = random.Random(1).randbytes(5 << 20)
 
@@ -36,6 +36,18 @@ def test_readers_mappings_and_unlinked_files_go_on(mount, other, restart):
     for file in files:
         assert os.pread(file, len(BYTES), 0) == BYTES
         os.close(file)
+
+
+@pytest.mark.parametrize("kernel", [{}, OLD_KERNEL], ids=["new-kernel", "old-kernel"])
+def test_mount_of_a_large_machine_is_replaced_under_many_writers(start, other, kernel):
+    mount = start(env={"PANDO_CORES": "200", **kernel})
+    assert "\npando_fuse_threads 32\n" in os.getxattr(mount.point, "pando.metrics").decode()
+    paths = [mount.point / str(number) for number in range(32)]
+    with ThreadPoolExecutor(32) as pool:
+        writes = [pool.submit(path.write_bytes, BYTES[: 1 << 20]) for path in paths]
+        replace(mount)
+    assert [write.result() for write in writes] == [1 << 20] * 32
+    assert all((other / path.name).read_bytes() == BYTES[: 1 << 20] for path in paths)
 
 
 def test_listing_goes_on_while_its_names_are_removed(mount, restart):

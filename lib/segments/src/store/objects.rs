@@ -21,7 +21,8 @@ use object_store::{
     GetOptions, GetRange, GetResult, GetResultPayload, ObjectStore, ObjectStoreExt, PutOptions, PutPayload,
 };
 use pando_metrics::Wait;
-use pando_types::limits::{DIRECTORY_REQUESTS_MAX, SEGMENT_BYTES_MAX, STORE_REQUESTS_MAX};
+use pando_tasks::MachineLimits;
+use pando_types::limits::{DIRECTORY_REQUESTS_MAX, SEGMENT_BYTES_MAX};
 use tokio::time::Instant;
 
 use super::bucket::Bucket;
@@ -111,7 +112,8 @@ impl Objects {
             Some(_) => StoreRetryPolicy::LOCAL,
             None => StoreRetryPolicy::REMOTE,
         };
-        let requests_max = if directory.is_some() { DIRECTORY_REQUESTS_MAX } else { STORE_REQUESTS_MAX };
+        let requests_max =
+            if directory.is_some() { DIRECTORY_REQUESTS_MAX } else { MachineLimits::of_process().store_requests() };
         Objects {
             is_far: directory.is_none(),
             store,
