@@ -267,6 +267,12 @@ fn ranks_keep_their_alternating_rows_through_outages() {
     run_seeds("writers/rows", 8);
 }
 
+/// With this seed, the file gets a new shard while a rank is frozen and loses its session.
+#[test]
+fn rank_that_has_never_met_the_new_shard_of_its_file_asks_for_a_lease() {
+    Run { scenario: "writers/rows".into(), seed: 1075 }.run_in_child();
+}
+
 #[test]
 fn ranks_keep_their_mapped_rows_through_outages() {
     run_seeds("writers/mapped_rows", 2);

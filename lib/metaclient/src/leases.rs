@@ -200,7 +200,8 @@ impl HeldLeases {
 
     /// Records that a shard answered a poll sent at `sent`, so its leases are still valid.
     pub(crate) fn confirm(&self, shard: ShardId, sent: BootInstant) {
-        let mut contact = self.contacts.entry(shard).or_insert(ShardContact { polled: sent, silence_ended: None });
+        let inherited = if self.contacts.contains_key(&shard) { None } else { self.last_silence() };
+        let mut contact = self.contacts.entry(shard).or_insert(ShardContact { polled: sent, silence_ended: inherited });
         if std::mem::replace(&mut contact.polled, sent).elapsed() >= TTL {
             contact.silence_ended = Some(BootInstant::now());
         }
@@ -209,8 +210,19 @@ impl HeldLeases {
 
     /// Whether a shard may have gone on without this client at any time after `since`.
     pub(crate) fn was_cut_off(&self, shard: ShardId, since: BootInstant) -> bool {
-        let contact = self.contacts.get(&shard);
-        contact.is_some_and(|contact| contact.polled.elapsed() >= TTL || contact.silence_ended > Some(since))
+        let was_cut_off =
+            |contact: &ShardContact| contact.polled.elapsed() >= TTL || contact.silence_ended > Some(since);
+        let known = self.contacts.get(&shard).map(|contact| was_cut_off(&contact));
+        // A split or a merge may have given it the files of a shard that was silent.
+        known.unwrap_or_else(|| self.contacts.iter().any(|contact| was_cut_off(&contact)))
+    }
+
+    /// The end of the latest silence of any shard, which is now if one is still silent.
+    fn last_silence(&self) -> Option<BootInstant> {
+        let end = |contact: &ShardContact| {
+            if contact.polled.elapsed() >= TTL { Some(BootInstant::now()) } else { contact.silence_ended }
+        };
+        self.contacts.iter().filter_map(|contact| end(&contact)).max()
     }
 
     /// Removes the leases on directories that other clients may now change.
@@ -292,6 +304,20 @@ mod tests {
         leases.accept_at(&[DIR], leases.recall_count(), start + 3 * LEASE);
         assert!(!leases.covers(DIR, SHARD, since));
         assert!(leases.covers(DIR, SHARD, leases.now()));
+    }
+
+    #[test]
+    fn new_shard_inherits_the_silence_of_the_known_ones() {
+        let new_shard = ShardId(3);
+        for is_silent in [false, true] {
+            let leases = HeldLeases::default();
+            let before = BootInstant::now().checked_sub(2 * TTL).unwrap();
+            leases.confirm(SHARD, if is_silent { before } else { BootInstant::now() });
+            assert_eq!(leases.was_cut_off(new_shard, BootInstant::now()), is_silent);
+            leases.confirm(new_shard, BootInstant::now());
+            assert!(!leases.was_cut_off(new_shard, BootInstant::now()));
+            assert_eq!(leases.was_cut_off(new_shard, before), is_silent);
+        }
     }
 
     #[test]
