@@ -108,8 +108,10 @@ def test_verify_reads_the_store_and_a_hit_is_free_of_the_read_limit(rig):
     copy = ["dd", f"if={second.point}/set/file", "bs=1M"]
     assert zlib.crc32(subprocess.check_output([*copy, "iflag=direct"])) == files["set/file"]
     assert rig.fetched_mib() == 0
-    assert zlib.crc32(subprocess.check_output([*copy, "iflag=direct,sync"])) == files["set/file"]
-    assert rig.fetched_mib() >= 16
+    # The second is how `verify` of 0.3.0 opens a file.
+    for flags in ("iflag=direct,sync", "iflag=direct,nonblock"):
+        assert zlib.crc32(subprocess.check_output([*copy, flags])) == files["set/file"]
+        assert rig.fetched_mib() >= 16
     with rig.mounted() as root:
         draft = harness.run("checkpoint", "begin", root / "step").strip()
         (root / draft / "file").write_bytes(bytes(range(256)) * 4096 * 4)

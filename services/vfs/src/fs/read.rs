@@ -33,9 +33,10 @@ pub struct ReadArgs {
 
 impl Vfs {
     /// Stored data never changes, so a direct read can use the caches. With `O_SYNC`, a program
-    /// asks for the store itself.
+    /// asks for the store itself. So does `pando checkpoint verify` of 0.3.0, with `O_NONBLOCK`.
     pub(super) fn choose_read_caches(&self, handle: HandleId, flags: i32) {
-        if flags & libc::O_DIRECT != 0 && flags & libc::O_SYNC != libc::O_SYNC {
+        let wants_store = flags & libc::O_SYNC == libc::O_SYNC || flags & libc::O_NONBLOCK != 0;
+        if flags & libc::O_DIRECT != 0 && !wants_store {
             self.client.allow_cached_reads(handle);
         }
     }
