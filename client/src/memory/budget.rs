@@ -11,10 +11,12 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::time::Duration;
 
 use pando_metrics::Wait;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
 /// The use of requested memory.
@@ -33,24 +35,30 @@ pub(crate) enum Purpose {
 #[error("no buffer memory became free in time; the object store may be slow or out of order")]
 pub(crate) struct MemoryTimeout;
 
-/// The memory budget of one client.
+/// The memory budget of one client. Only requests that wait take a lock.
+#[derive(Default)]
 pub(crate) struct Budget {
-    state: Mutex<BudgetState>,
+    limit: AtomicU64,
+    /// The part of `limit` that only reads may use.
+    reserve: AtomicU64,
+    /// The rest of `limit`.
+    buffer_limit: AtomicU64,
+    used: AtomicU64,
+    /// The part of `used` that reads in progress hold.
+    reading: AtomicU64,
+    peak: AtomicU64,
+    buffers: WaitQueue,
+    reads: WaitQueue,
     /// Notified when memory should be freed.
     pub(crate) pressure: Notify,
 }
 
+/// A waiter raises `length` before it looks for memory, and a release looks at `length` after it has
+/// freed memory. So one of them sees the other.
 #[derive(Default)]
-struct BudgetState {
-    limit: u64,
-    /// The part of `limit` that only reads may use.
-    reserve: u64,
-    used: u64,
-    /// The part of `used` that reads in progress hold.
-    reading: u64,
-    peak: u64,
-    waiting_buffers: VecDeque<Waiter>,
-    waiting_reads: VecDeque<Waiter>,
+struct WaitQueue {
+    waiters: Mutex<VecDeque<Waiter>>,
+    length: AtomicUsize,
 }
 
 struct Waiter {
@@ -65,38 +73,45 @@ pub(crate) struct MemoryGrant {
     is_read: bool,
 }
 
+impl WaitQueue {
+    fn is_empty(&self) -> bool {
+        self.length.load(SeqCst) == 0
+    }
+
+    fn change(&self, change: impl FnOnce(&mut VecDeque<Waiter>)) {
+        let mut waiters = self.waiters.lock();
+        change(&mut waiters);
+        self.length.store(waiters.len(), SeqCst);
+    }
+}
+
 impl Budget {
     /// A budget of `limit` bytes, of which only reads may use `reserve`.
     pub(crate) fn new(limit: u64, reserve: u64) -> Arc<Budget> {
         assert!(reserve < limit, "writes need memory too");
-        let state = BudgetState { limit, reserve, ..BudgetState::default() };
-        Arc::new(Budget { state: Mutex::new(state), pressure: Notify::new() })
+        let buffer_limit = (limit - reserve).into();
+        Arc::new(Budget { limit: limit.into(), reserve: reserve.into(), buffer_limit, ..Budget::default() })
     }
 
     /// Changes the limit. Existing grants stay valid, and reclaim is asked to free any excess.
     pub(crate) fn set_limit(self: &Arc<Self>, limit: u64, reserve: u64) {
         assert!(reserve < limit, "writes need memory too");
-        {
-            let mut state = self.lock();
-            (state.limit, state.reserve) = (limit, reserve);
-        }
+        self.buffer_limit.store(limit - reserve, SeqCst);
+        self.limit.store(limit, SeqCst);
+        self.reserve.store(reserve, SeqCst);
         self.serve();
         self.pressure.notify_one();
     }
 
     /// Takes memory if it is free and no earlier request waits for it.
     pub(crate) fn try_take(self: &Arc<Self>, purpose: Purpose, bytes: u64) -> Option<MemoryGrant> {
-        let mut state = self.lock();
-        let first = match purpose {
-            Purpose::Buffer => state.waiting_buffers.is_empty() && state.waiting_reads.is_empty(),
-            Purpose::Spare | Purpose::Read => state.waiting_reads.is_empty(),
-        };
-        (first && state.fits(purpose, bytes)).then(|| self.grant(&mut state, purpose, bytes))
+        let is_first = self.reads.is_empty() && (purpose != Purpose::Buffer || self.buffers.is_empty());
+        if is_first { self.try_grant(purpose, bytes) } else { None }
     }
 
     /// Counts buffers that a predecessor has filled, even beyond the limit. Writers then wait.
     pub(crate) fn overdraw(self: &Arc<Self>, bytes: u64) -> MemoryGrant {
-        self.grant(&mut self.lock(), Purpose::Buffer, bytes)
+        self.grant(self.used.fetch_add(bytes, SeqCst), bytes, false)
     }
 
     /// Waits for memory behind earlier requests. A request that can never fit fails at once.
@@ -106,16 +121,11 @@ impl Budget {
         bytes: u64,
         wait: Duration,
     ) -> Result<MemoryGrant, MemoryTimeout> {
-        let granted = {
-            let mut state = self.lock();
-            if bytes > state.limit_for(purpose) {
-                return Err(MemoryTimeout);
-            }
-            let queue = state.queue(purpose);
-            let (sender, granted) = oneshot::channel();
-            queue.push_back(Waiter { bytes, granted: sender });
-            granted
-        };
+        if bytes > self.limit_for(purpose) {
+            return Err(MemoryTimeout);
+        }
+        let (sender, granted) = oneshot::channel();
+        self.queue(purpose).change(|waiters| waiters.push_back(Waiter { bytes, granted: sender }));
         self.serve();
         self.pressure.notify_one();
         // A grant that arrives just after the timeout is dropped with the channel, and so is
@@ -131,94 +141,84 @@ impl Budget {
 
     /// Whether a request is waiting, or usage is above the limit.
     pub(crate) fn is_short(&self) -> bool {
-        let state = self.lock();
-        !state.waiting_buffers.is_empty() || !state.waiting_reads.is_empty() || state.used > state.limit
+        !self.buffers.is_empty() || !self.reads.is_empty() || self.used.load(SeqCst) > self.limit()
     }
 
     /// The limit for this purpose.
     pub(crate) fn limit_for(&self, purpose: Purpose) -> u64 {
-        self.lock().limit_for(purpose)
+        match purpose {
+            Purpose::Buffer => self.buffer_limit.load(SeqCst),
+            Purpose::Spare | Purpose::Read => self.limit(),
+        }
     }
 
     pub(crate) fn limit(&self) -> u64 {
-        self.lock().limit
+        self.limit.load(SeqCst)
     }
 
     /// The bytes that are granted now, and their peak.
     pub(crate) fn usage(&self) -> (u64, u64) {
-        let state = self.lock();
-        (state.used, state.peak)
+        (self.used.load(SeqCst), self.peak.load(SeqCst))
     }
 
-    fn grant(self: &Arc<Self>, state: &mut BudgetState, purpose: Purpose, bytes: u64) -> MemoryGrant {
+    fn try_grant(self: &Arc<Self>, purpose: Purpose, bytes: u64) -> Option<MemoryGrant> {
         let is_read = purpose == Purpose::Read;
-        state.used += bytes;
-        state.reading += if is_read { bytes } else { 0 };
-        state.peak = state.peak.max(state.used);
+        if is_read && add_within(&self.reading, bytes, self.reserve.load(SeqCst)).is_some() {
+            return Some(self.grant(self.used.fetch_add(bytes, SeqCst), bytes, true));
+        }
+        let used = add_within(&self.used, bytes, self.limit_for(purpose))?;
+        if is_read {
+            self.reading.fetch_add(bytes, SeqCst);
+        }
+        Some(self.grant(used, bytes, is_read))
+    }
+
+    /// The grant for bytes that were just added to `used`.
+    fn grant(self: &Arc<Self>, used: u64, bytes: u64, is_read: bool) -> MemoryGrant {
+        if used + bytes > self.peak.load(SeqCst) {
+            self.peak.fetch_max(used + bytes, SeqCst);
+        }
         MemoryGrant { budget: self.clone(), bytes, is_read }
     }
 
-    /// Grants free memory to waiting requests. Grants for cancelled requests are dropped outside
-    /// the lock.
-    fn serve(self: &Arc<Self>) {
-        let mut refused = Vec::new();
-        loop {
-            let mut state = self.lock();
-            for purpose in [Purpose::Read, Purpose::Buffer] {
-                loop {
-                    let queue = state.queue(purpose);
-                    while queue.front().is_some_and(|w| w.granted.is_closed()) {
-                        queue.pop_front();
-                    }
-                    let Some(bytes) = queue.front().map(|w| w.bytes) else { break };
-                    if !state.fits(purpose, bytes) {
-                        break;
-                    }
-                    let grant = self.grant(&mut state, purpose, bytes);
-                    if let Some(waiter) = state.queue(purpose).pop_front() {
-                        refused.extend(waiter.granted.send(grant).err());
-                    }
-                }
-            }
-            refused.iter_mut().for_each(|grant| state.release(grant));
-            if refused.is_empty() {
-                return;
-            }
-            drop(state);
-            refused.clear();
+    fn release(&self, bytes: u64, is_read: bool) {
+        self.used.fetch_sub(bytes, SeqCst);
+        if is_read {
+            self.reading.fetch_sub(bytes, SeqCst);
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, BudgetState> {
-        self.state.lock()
+    /// Grants free memory to waiting requests. Those for cancelled requests are dropped outside the
+    /// lock, because that serves the queues again.
+    fn serve(self: &Arc<Self>) {
+        let mut refused = Vec::new();
+        for purpose in [Purpose::Read, Purpose::Buffer] {
+            if self.queue(purpose).is_empty() {
+                continue;
+            }
+            self.queue(purpose).change(|waiters| {
+                while let Some(waiter) = waiters.pop_front() {
+                    if waiter.granted.is_closed() {
+                        continue;
+                    }
+                    let Some(grant) = self.try_grant(purpose, waiter.bytes) else { return waiters.push_front(waiter) };
+                    refused.extend(waiter.granted.send(grant).err());
+                }
+            });
+        }
+    }
+
+    fn queue(&self, purpose: Purpose) -> &WaitQueue {
+        match purpose {
+            Purpose::Buffer => &self.buffers,
+            Purpose::Spare | Purpose::Read => &self.reads,
+        }
     }
 }
 
-impl BudgetState {
-    fn limit_for(&self, purpose: Purpose) -> u64 {
-        match purpose {
-            Purpose::Buffer => self.limit - self.reserve,
-            Purpose::Spare | Purpose::Read => self.limit,
-        }
-    }
-
-    fn fits(&self, purpose: Purpose, bytes: u64) -> bool {
-        let is_reserved = purpose == Purpose::Read && self.reading + bytes <= self.reserve;
-        is_reserved || self.used + bytes <= self.limit_for(purpose)
-    }
-
-    fn release(&mut self, grant: &mut MemoryGrant) {
-        let bytes = std::mem::take(&mut grant.bytes);
-        self.used -= bytes;
-        self.reading -= if grant.is_read { bytes } else { 0 };
-    }
-
-    fn queue(&mut self, purpose: Purpose) -> &mut VecDeque<Waiter> {
-        match purpose {
-            Purpose::Buffer => &mut self.waiting_buffers,
-            Purpose::Spare | Purpose::Read => &mut self.waiting_reads,
-        }
-    }
+/// Adds to a counter unless that would pass `limit`. Returns the former value.
+fn add_within(counter: &AtomicU64, bytes: u64, limit: u64) -> Option<u64> {
+    counter.fetch_update(SeqCst, SeqCst, |former| Some(former + bytes).filter(|sum| *sum <= limit)).ok()
 }
 
 impl MemoryGrant {
@@ -246,16 +246,8 @@ impl MemoryGrant {
 
 impl Drop for MemoryGrant {
     fn drop(&mut self) {
-        if self.bytes == 0 {
-            return;
-        }
-        let waiting = {
-            let budget = self.budget.clone();
-            let mut state = budget.lock();
-            state.release(self);
-            !state.waiting_buffers.is_empty() || !state.waiting_reads.is_empty()
-        };
-        if waiting {
+        if self.bytes > 0 {
+            self.budget.release(self.bytes, self.is_read);
             self.budget.serve();
         }
     }
@@ -295,6 +287,25 @@ mod tests {
         let (used, peak) = budget.usage();
         assert_eq!(used, 0);
         assert!(peak <= 100);
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+    async fn threads_never_pass_the_limit_and_no_waiter_is_missed() {
+        let budget = Budget::new(100, 20);
+        let tasks = (0..8).map(|task| {
+            let budget = budget.clone();
+            tokio::spawn(async move {
+                for _ in 0..2000 {
+                    let _grant = match budget.try_take(Purpose::Buffer, 30 + task) {
+                        Some(grant) => grant,
+                        None => budget.take(Purpose::Buffer, 30 + task, LONG).await.unwrap(),
+                    };
+                    tokio::task::yield_now().await;
+                }
+            })
+        });
+        futures::future::try_join_all(tasks).await.unwrap();
+        assert!(matches!(budget.usage(), (0, 60..=80)) && !budget.is_short());
     }
 
     #[tokio::test]
