@@ -211,7 +211,7 @@ pub const LAYERS: &[Layer] = &[
             "member_link",
             "server",
             "frame local transport",
-            "deadline error fault handler hello socket_owner time_scale tls",
+            "burst_reader deadline error fault handler hello socket_owner time_scale tls",
         ],
     },
     Layer {

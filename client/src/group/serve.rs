@@ -10,7 +10,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::Bytes;
-use pando_rpc::member_link::{IncomingLink, MemberLink, MemberListener, refusal};
+use pando_rpc::Access;
+use pando_rpc::member_link::{IncomingLink, MemberLink, MemberListener, TLS_WRITE_BYTES, refusal};
 use pando_segments::format::{self, OWNER_BYTES, TAIL_BYTES_MAX};
 use pando_types::SegmentId;
 use pando_types::cache_group::MemberId;
@@ -143,9 +144,13 @@ impl CacheGroup {
         }
     }
 
-    /// Returns false if the blocks cannot go straight from the disk or the memory to the socket.
+    /// Leaves the checksums to the reader. Returns false if the blocks must be obtained instead.
     async fn send_unchecked(&self, wire: &mut MemberWire, range: PieceRange) -> io::Result<bool> {
-        if wire.link.plain().is_none() {
+        let is_plain = wire.link.plain().is_some();
+        let is_encrypted = matches!(self.access, Access::Tls(_));
+        // The bytes before and after their encryption.
+        let memory = is_encrypted.then(|| self.budget.try_take(Purpose::Buffer, 2 * TLS_WRITE_BYTES as u64)).flatten();
+        if !is_plain && memory.is_none() {
             return Ok(false);
         }
         let Some((held, checks)) = while_waiting(wire, self.held.open(range)).await? else { return Ok(false) };
@@ -154,6 +159,10 @@ impl CacheGroup {
         self.counters.sent_bytes.fetch_add(length, Relaxed);
         wire.send(&MemberAnswer::Blocks { checks, store_bytes: 0 }, &[]).await?;
         let sent = match held {
+            UncheckedBlocks::File { file, reads } if is_encrypted => {
+                wire.copy_file(file, start..start + length, reads).await
+            }
+            UncheckedBlocks::Pages(pipe) if is_encrypted => wire.copy_pages(pipe).await,
             UncheckedBlocks::File { file, reads } => wire.send_file(file, start..start + length, reads).await,
             UncheckedBlocks::Pages(pipe) => wire.send_pages(pipe).await,
         };

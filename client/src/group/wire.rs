@@ -4,9 +4,10 @@
 //! other side makes no progress.
 
 use std::fs::File;
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, IoSliceMut};
 use std::ops::Range;
 use std::os::fd::AsFd;
+use std::os::unix::fs::FileExt;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,10 +15,11 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use pando_rpc::member_link::MemberLink;
+use pando_rpc::member_link::{MemberLink, TLS_WRITE_BYTES};
 use pando_segments::ReadBuffer;
 use pando_types::{Format, codec};
 use parking_lot::Mutex;
+use rustix::io::ReadWriteFlags;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
@@ -118,6 +120,38 @@ impl MemberWire {
         let socket = self.link.plain().expect("the caller has checked that");
         while !pipe.is_done() {
             timeout(CONGESTION_MAX, socket.async_io(Interest::WRITABLE, || pipe.send_some(socket.as_fd()))).await??;
+        }
+        Ok(())
+    }
+
+    /// Like [`MemberWire::send_file`], through a buffer that stays in the processor's cache.
+    pub async fn copy_file(&mut self, file: File, mut range: Range<u64>, disk: &DiskQueue) -> io::Result<()> {
+        let (file, mut buffer) = (Arc::new(file), vec![0; TLS_WRITE_BYTES]);
+        while !range.is_empty() {
+            let (offset, wanted) = (range.start, TLS_WRITE_BYTES.min((range.end - range.start) as usize));
+            let mut target = [IoSliceMut::new(&mut buffer[..wanted])];
+            // Only what the page cache lacks needs a thread that may wait.
+            let length = match rustix::io::preadv2(&*file, &mut target, offset, ReadWriteFlags::NOWAIT) {
+                Ok(length @ 1..) => length,
+                _ => {
+                    let file = file.clone();
+                    let read = move || file.read_exact_at(&mut buffer[..wanted], offset).map(|()| buffer);
+                    buffer = disk.run(read).await?;
+                    wanted
+                }
+            };
+            self.send_bytes(&buffer[..length]).await?;
+            range.start += length as u64;
+        }
+        Ok(())
+    }
+
+    /// Like [`MemberWire::copy_file`], from this member's memory.
+    pub async fn copy_pages(&mut self, mut pipe: PagePipe) -> io::Result<()> {
+        let mut buffer = vec![0; TLS_WRITE_BYTES];
+        while !pipe.is_done() {
+            let length = pipe.read_some(&mut buffer)?;
+            self.send_bytes(&buffer[..length]).await?;
         }
         Ok(())
     }

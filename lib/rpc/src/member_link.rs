@@ -13,10 +13,14 @@ use tokio::sync::mpsc::Receiver;
 use tokio_rustls::TlsStream;
 use tokio_util::either::Either;
 
+use crate::burst_reader::BurstReader;
 use crate::server::Access;
 use crate::socket_owner::{is_trusted, peer_uid};
 use crate::tls::Role;
 use crate::tls::holder::CertificateHolder;
+
+/// The bytes that are encrypted for one system call.
+pub const TLS_WRITE_BYTES: usize = 256 << 10;
 
 pub trait MemberStream: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
 
@@ -65,7 +69,7 @@ impl MemberLink {
         let stream = TcpStream::connect(address).await?;
         stream.set_nodelay(true)?;
         match access {
-            Access::Tls(tls) => MemberLink::secured(tls.connect_to_member(stream).await?.into()),
+            Access::Tls(tls) => MemberLink::secured(tls.connect_to_member(BurstReader::new(stream)).await?.into()),
             Access::Loopback | Access::Anybody => Ok(MemberLink { stream: Either::Left(stream), certificate: None }),
         }
     }
@@ -87,7 +91,11 @@ impl MemberLink {
             .map(|end| MemberLink { stream: Either::Right(Box::new(end)), certificate: None })
     }
 
-    fn secured(stream: TlsStream<TcpStream>) -> io::Result<MemberLink> {
+    fn secured(mut stream: TlsStream<impl MemberStream + 'static>) -> io::Result<MemberLink> {
+        match &mut stream {
+            TlsStream::Client(stream) => stream.get_mut().1.set_buffer_limit(Some(TLS_WRITE_BYTES)),
+            TlsStream::Server(stream) => stream.get_mut().1.set_buffer_limit(Some(TLS_WRITE_BYTES)),
+        }
         let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
         let holder = shown.and_then(CertificateHolder::of).ok_or_else(|| refusal("its certificate is malformed"))?;
         let certificate = if holder.role == Role::Node { None } else { Some(holder.id) };

@@ -169,7 +169,10 @@ impl Tls {
     }
 
     /// Like [`Tls::connect`], and accepts any certificate of the same CA.
-    pub(crate) async fn connect_to_member(&self, stream: TcpStream) -> io::Result<client::TlsStream<TcpStream>> {
+    pub(crate) async fn connect_to_member<S>(&self, stream: S) -> io::Result<client::TlsStream<S>>
+    where
+        S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin,
+    {
         self.config().connect_to_member.connect(server_name(Role::Client), stream).await
     }
 

@@ -7,8 +7,9 @@ import struct
 from contextlib import suppress
 
 import harness
+import pytest
 
-from .rig import GROUP, MIB, metric, started, wait_for_members
+from .rig import GROUP, MIB, damage, metric, started, wait_for_members
 
 NOBODY = 65534
 WAITING = b"\x01\x00"
@@ -56,6 +57,30 @@ def test_other_local_user_is_refused_also_if_other_machines_are_allowed(rig):
                 assert not is_welcome(port, message)
             finally:
                 os.seteuid(0)
+
+
+@pytest.mark.parametrize("cache_mib", [0, 32], ids=["memory", "disk"])
+def test_member_sends_encrypted_pieces_and_the_reader_checks_them(tmp_path, cache_mib):
+    harness.run("cert", "ca", tmp_path / "ca")
+    for role in ("node", "client"):
+        harness.run("cert", role, tmp_path / "ca", tmp_path / role)
+    with started("--tls", tmp_path / "node") as rig:
+        flags = ("--tls", tmp_path / "client")
+        files = rig.fill(2, 9 * MIB, *flags)
+        holder = rig.member("holder", *flags, cache_mib=cache_mib)
+        readers = [rig.member(name, *flags, "--cache-take-only") for name in "abc"]
+        wait_for_members([holder, *readers], 1)
+        assert rig.epoch(holder, files) == 18
+        rig.epoch(readers[0], files)
+        assert metric(holder, "cache_group_sent_bytes_total") >= 18 * MIB
+        if cache_mib:
+            for piece in (rig.folder / "holder.cache").glob("*/pieces/*/*"):
+                with piece.open("rb") as file:
+                    os.fsync(file.fileno())
+                    os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+            assert rig.epoch(readers[1], files) == 0
+            damage(rig.folder / "holder.cache")
+            assert rig.epoch(readers[2], files) > 0
 
 
 def test_other_tenant_and_revoked_certificate_get_nothing(tmp_path):

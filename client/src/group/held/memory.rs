@@ -88,6 +88,16 @@ impl PagePipe {
         Ok(())
     }
 
+    /// Copies some of the bytes, and returns how many.
+    pub fn read_some(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.queued_bytes == 0 {
+            self.fill()?;
+        }
+        let length = rustix::io::read(&self.read_end, buffer)?;
+        self.queued_bytes -= length;
+        Ok(length)
+    }
+
     fn fill(&mut self) -> io::Result<()> {
         let memory = self.piece.memory.read();
         let slot = &memory.as_ref().expect("a piece keeps its memory").slot;

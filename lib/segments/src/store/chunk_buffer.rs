@@ -3,8 +3,8 @@
 //! Memory from the allocator costs a page fault for each 4 KiB, a third of a cold read's CPU time.
 //! These buffers lie in huge pages where the host has them, and are used again.
 //!
-//! Invariant: the idle buffers are at most a quarter of those in use. So they shrink with the
-//! caches that hold the others, and a process that reads nothing has none.
+//! Invariant: the idle buffers are at most a quarter of those in use, rounded up. So they shrink
+//! with the caches that hold the others, and a process that reads nothing has none.
 
 use std::io;
 use std::ops::RangeInclusive;
@@ -143,7 +143,7 @@ impl Drop for ChunkBuffer {
         let mut pool = self.pool.lock();
         pool.used -= 1;
         pool.idle.extend(self.memory.take());
-        let kept = pool.idle.len().min(pool.used / USED_PER_IDLE);
+        let kept = pool.idle.len().min(pool.used.div_ceil(USED_PER_IDLE));
         let surplus = pool.idle.split_off(kept);
         // Unmapping takes a while.
         drop(pool);
