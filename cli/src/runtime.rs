@@ -2,11 +2,16 @@
 
 use anyhow::Context;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use pando_tasks::MachineLimits;
 
 /// Runs `verb` on a new runtime.
 pub fn block_on<T>(verb: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     raise_open_files_limit();
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    if std::env::var_os("TOKIO_WORKER_THREADS").is_none() {
+        builder.worker_threads(MachineLimits::of_process().cores);
+    }
+    let runtime = builder.enable_all().build();
     runtime.context("cannot start threads; is a limit of this user reached (`ulimit -u`)?")?.block_on(verb)
 }
 

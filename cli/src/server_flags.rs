@@ -10,6 +10,7 @@ use anyhow::{Context, ensure};
 use pando_client::backup_settings::{BackupChange, BackupKeep, StoreAddress};
 use pando_metaserver::Config;
 use pando_metaserver::data_dir::recorded;
+use pando_tasks::MachineLimits;
 
 use crate::data_directory::DataDirectory;
 use crate::output::{size, time};
@@ -21,6 +22,12 @@ const UP_LISTEN: &str = "127.0.0.1:0";
 const BACKUP_KEEP_SECONDS_MAX: u64 = 90 * 86_400;
 /// A smaller number has probably lost its unit.
 const SCRUB_RATE_MIN: u64 = 64 << 10;
+
+/// A server's settings before its flags and its file are applied.
+pub fn default_config(data: impl Into<PathBuf>, object_store: impl Into<String>) -> Config {
+    let cache_bytes = MachineLimits::database_cache_bytes(pando_client::memory_limit_bytes());
+    Config { cache_bytes, ..Config::new(data, object_store) }
+}
 
 /// The flags that `pando server` and `pando up` share. An absent flag keeps the configured value.
 #[derive(Debug, Default, clap::Args)]
@@ -46,7 +53,8 @@ pub struct ServerFlags {
     /// cloud provider's usual environment variables and files
     #[arg(long, value_name = "URL", env = "PANDO_S3_ENDPOINT")]
     pub s3_endpoint: Option<String>,
-    /// Memory for the cache of the metadata database, like 2G; at least 4M [default: 256M]
+    /// Memory for the cache of the metadata database, like 2G; at least 4M [default: 1/64 of the
+    /// memory, from 256M to 16G]
     #[arg(long, value_name = "SIZE", value_parser = size::parse, env = "PANDO_CACHE_MEMORY")]
     cache_memory: Option<u64>,
     /// Limit on the records per second that each shard frees after snapshots are deleted [default:
@@ -148,7 +156,7 @@ impl ServerFlags {
             None if !self.join.is_empty() => (String::new(), None),
             None => (ServerFlags::local_store(data)?, None),
         };
-        let mut config = Config::new(data.meta(), url);
+        let mut config = default_config(data.meta(), url);
         config.s3_endpoint = endpoint;
         config.listen = UP_LISTEN.into();
         self.apply(&mut config)?;

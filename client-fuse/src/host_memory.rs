@@ -10,7 +10,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use pando_client::{Jobs, Level};
-use pando_tasks::Worker;
+use pando_tasks::{MachineLimits, Worker};
 use pando_vfs::{ThreadId, Vfs};
 use tokio::sync::watch;
 
@@ -20,9 +20,6 @@ use crate::limits::DEFAULT_READ_AHEAD_KB;
 const PR_SET_IO_FLUSHER: libc::c_int = 57;
 /// The OOM killer prefers other processes, because they lose their files without this one.
 const OOM_SCORE_ADJ: &str = "-500";
-/// The number of malloc arenas. Two are enough: small allocations have a cache in each thread, and
-/// large ones are rare.
-const ARENAS_MAX: libc::c_int = 2;
 /// How often idle inodes are pruned and the allocator returns free memory.
 const TRIM_INTERVAL: Duration = Duration::from_secs(2);
 /// The number of recent threads whose control groups are checked.
@@ -49,8 +46,9 @@ pub fn protect_process() {
 /// only mounts. Reading a large file with 128 MiB of buffers then takes 131 MiB instead of 277 MiB,
 /// at the same speed.
 pub fn share_memory() {
+    let arenas = MachineLimits::of_process().malloc_arenas() as libc::c_int;
     // SAFETY: takes no pointers.
-    unsafe { libc::mallopt(libc::M_ARENA_MAX, ARENAS_MAX) };
+    unsafe { libc::mallopt(libc::M_ARENA_MAX, arenas) };
 }
 
 /// Whether this process is root of the host, and not only of a user namespace.

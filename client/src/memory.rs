@@ -19,3 +19,9 @@ mod psi;
 pub fn is_limited() -> bool {
     cgroup::ProcessGroups::of("self").with_smallest_limit().is_some()
 }
+
+/// The memory of this machine or container, or 0 if that is unknown.
+#[doc(hidden)]
+pub fn memory_limit_bytes() -> u64 {
+    host::HostSampler::limits().limit_bytes()
+}

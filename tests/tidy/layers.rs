@@ -72,7 +72,7 @@ pub const LAYERS: &[Layer] = &[
     },
     Layer {
         folder: "front-ends/python",
-        imports: "client mount-socket types",
+        imports: "client mount-socket tasks types",
         floors: &[
             "session system_calls",
             "batches checkpoints",

@@ -160,9 +160,11 @@ fn show(before: &MetricSample, now: &MetricSample, time: Duration) -> output::Te
         ("control group", group),
     ];
     if now.contains_key("fuse_threads") {
-        let sizes =
-            format!("{} FUSE threads, {} bucket requests", number("fuse_threads"), number("bucket_requests_limit"));
-        rows.push(("sizes", sizes));
+        let [threads, arenas] = ["fuse_threads", "malloc_arenas"].map(number);
+        rows.push(("threads", format!("{threads} for FUSE, with {arenas} malloc arenas")));
+        let [kernel, bucket] = ["background_requests_limit", "bucket_requests_limit"].map(number);
+        rows.push(("request limits", format!("{kernel} read-aheads, {bucket} to a bucket")));
+        rows.push(("checksum cache", bytes("checksum_cache_bytes_limit")));
     }
     rows.extend(outages(now));
     if now.contains_key("cache_group_members") {

@@ -72,6 +72,7 @@ impl Files {
         let fetches = TransferWindow::for_store(&store, buffer_bytes, NEAR_FETCHES);
         let area = |disk| StagingArea::start(disk, store.clone(), traffic.clone(), metadata.clone(), &budget);
         let staging = staging.map(area);
+        store.set_checksum_cache_bytes(pando_tasks::MachineLimits::checksum_cache_bytes(buffer_bytes));
         let segments =
             Segments::new(store, staging, traffic, metadata.clone(), SegmentClaims::new(buffers.state.clone()));
         let packer = Packer::new(metadata.clone(), segments.clone());

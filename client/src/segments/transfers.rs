@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use pando_segments::Store;
+use pando_tasks::MachineLimits;
 use pando_types::limits::SEGMENT_BYTES_MAX;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -20,7 +21,7 @@ use tokio::time::Instant;
 
 use self::policy::WindowPolicy;
 
-/// The uploads and the prefetch requests that keep a near store busy.
+/// The uploads and the prefetch requests that keep a near store busy, on a small machine.
 pub(crate) const NEAR_UPLOADS: u32 = 8;
 pub(crate) const NEAR_FETCHES: u32 = 16;
 
@@ -62,7 +63,12 @@ struct Waiting<'a>(&'a AtomicUsize);
 
 impl TransferWindow {
     pub(crate) fn for_store(store: &Store, bytes_max: u64, near_transfers: u32) -> Arc<TransferWindow> {
-        if store.is_far() { TransferWindow::adaptive(bytes_max) } else { TransferWindow::fixed(near_transfers) }
+        if store.is_far() {
+            return TransferWindow::adaptive(bytes_max);
+        }
+        let by_cores = near_transfers * MachineLimits::of_process().directory_transfer_factor();
+        let by_memory = bytes_max / SEGMENT_BYTES_MAX as u64;
+        TransferWindow::fixed(by_memory.clamp(near_transfers.into(), by_cores.into()) as u32)
     }
 
     /// A window that follows the rate, up to `bytes_max`.

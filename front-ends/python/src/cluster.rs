@@ -15,12 +15,13 @@ use pando_client::path::{OpenOptions, PathClient, PathFile};
 use pando_client::protection::FILE_MODE;
 use pando_client::{Client, Errno, FileKind, FileName, FsError};
 use pando_mount_socket::{FileStatus, ListedPage, ListingStart, PathRange, RANGE_BYTES_MAX};
+use pando_tasks::MachineLimits;
 use serde_bytes::ByteBuf;
 use tokio::runtime::Runtime;
 
 use crate::limits::{
-    CALLS_PARALLEL_MAX, CLOSE_STALL_MAX, CREATES_PER_STEP_MAX, ENTRIES_PER_PAGE, RUNTIME_THREADS, SIGNAL_INTERVAL,
-    TRANSFER_BYTES, TRANSFERS_PARALLEL_MAX, UNWINDING_TIME,
+    CALLS_PARALLEL_MAX, CLOSE_STALL_MAX, CREATES_PER_STEP_MAX, ENTRIES_PER_PAGE, SIGNAL_INTERVAL, TRANSFER_BYTES,
+    TRANSFERS_PER_THREAD, UNWINDING_TIME,
 };
 use crate::outage_log::OutageLog;
 use crate::signals::{Interrupted, Signals};
@@ -39,7 +40,8 @@ pub(crate) struct ProcessRuntime {
 impl ProcessRuntime {
     pub(crate) fn start() -> std::io::Result<ProcessRuntime> {
         let mut builder = tokio::runtime::Builder::new_multi_thread();
-        let runtime = builder.worker_threads(RUNTIME_THREADS).thread_name("pando").enable_all().build()?;
+        let threads = MachineLimits::of_process().library_threads();
+        let runtime = builder.worker_threads(threads).thread_name("pando").enable_all().build()?;
         Ok(ProcessRuntime {
             runtime: ManuallyDrop::new(runtime),
             process: std::process::id(),
@@ -257,7 +259,8 @@ async fn read_pieces(
     };
     let has_ended = AtomicBool::new(false);
     let starts = stream::iter((0..length).step_by(TRANSFER_BYTES)).take_while(|_| ready(!has_ended.load(Relaxed)));
-    let (mut pieces, mut count) = (starts.map(fetch).buffered(TRANSFERS_PARALLEL_MAX), 0);
+    let transfers = TRANSFERS_PER_THREAD * tokio::runtime::Handle::current().metrics().num_workers();
+    let (mut pieces, mut count) = (starts.map(fetch).buffered(transfers), 0);
     while let Some(piece) = pieces.next().await {
         let piece = piece.map_err(|error| FsError::bug(format!("a read has failed: {error}")))??;
         if !has_ended.load(Relaxed) {

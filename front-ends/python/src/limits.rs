@@ -18,16 +18,14 @@ pub(crate) const PIECE_BYTES_MAX: usize = 128 << 20;
 pub(crate) const IDLE_CONNECTIONS_MAX: usize = 4;
 /// How long a process uses only system calls after the mount's socket has refused it.
 pub(crate) const RECONNECT_PAUSE: Duration = Duration::from_secs(10);
-/// The threads of a client without a mount. Many such processes share a host.
-pub(crate) const RUNTIME_THREADS: usize = 2;
 /// The memory for file data of a client without a mount, unless the user sets it.
 pub(crate) const MEMORY_BYTES_DEFAULT: u64 = 512 << 20;
 /// The single calls of one batch that a client without a mount makes at the same time.
 pub(crate) const CALLS_PARALLEL_MAX: usize = 16;
 /// The size of one read or write of a client without a mount.
 pub(crate) const TRANSFER_BYTES: usize = 2 << 20;
-/// The reads of one file that are in flight.
-pub(crate) const TRANSFERS_PARALLEL_MAX: usize = 4;
+/// The reads of one file that are in flight, for each thread of a client without a mount.
+pub(crate) const TRANSFERS_PER_THREAD: usize = 2;
 /// The files that a client without a mount creates in one step; their bytes are copied.
 pub(crate) const CREATES_PER_STEP_MAX: usize = 1024;
 /// The entries of a directory that a client without a mount asks for at once.

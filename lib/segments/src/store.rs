@@ -15,6 +15,7 @@
 mod azure;
 mod backup;
 mod bucket;
+mod checks_cache;
 mod chunk_buffer;
 mod classify;
 mod credentials;
@@ -162,6 +163,12 @@ impl Store {
     /// holds for a bucket and not for a directory, unless the environment says otherwise.
     pub fn is_far(&self) -> bool {
         self.objects().is_far
+    }
+
+    /// Sets the memory for the checksums of recently read segments, also in the store's clones.
+    #[doc(hidden)]
+    pub fn set_checksum_cache_bytes(&self, bytes: usize) {
+        self.reader.cache.set_limit(bytes);
     }
 
     fn rebuilt(self, change: impl FnOnce(&mut Objects)) -> Store {

@@ -1,4 +1,4 @@
-//! The numbers of threads and of concurrent requests, as pure functions of the machine.
+//! The numbers of threads and requests, and the sizes of caches, as pure functions of the machine.
 //!
 //! The hidden variable `PANDO_CORES` replaces the number of cores, so that tests can have the sizes
 //! of a large machine. Not here: the size of the buffers (`pando-client`).
@@ -50,6 +50,36 @@ impl MachineLimits {
         let by_descriptors = usize::try_from(self.descriptors / 2).unwrap_or(usize::MAX);
         self.cores.saturating_mul(16).min(by_descriptors).clamp(512, 2048)
     }
+
+    /// How many times as many transfers as on a small machine a directory gets. Each takes a thread.
+    pub fn directory_transfer_factor(self) -> u32 {
+        (self.cores / 16).clamp(1, 8) as u32
+    }
+
+    /// The arenas of a mount's allocator. Each has a lock, and keeps free memory of its own.
+    pub fn malloc_arenas(self) -> usize {
+        self.fuse_threads()
+    }
+
+    /// The memory for the checksums of segments. 8 MiB cover about 110 GiB of data.
+    pub fn checksum_cache_bytes(buffer_bytes: u64) -> usize {
+        (buffer_bytes / 64).clamp(8 << 20, 256 << 20) as usize
+    }
+
+    /// The threads of a library's own client. Many such processes share a host.
+    pub fn library_threads(self) -> usize {
+        (self.cores / 16).clamp(2, 12)
+    }
+
+    /// The flushes and compactions that a server's database runs at once.
+    pub fn database_jobs(self) -> usize {
+        (self.cores / 4).clamp(2, 16)
+    }
+
+    /// The default cache of a server's database. 256 MiB hold about a million active inodes.
+    pub fn database_cache_bytes(memory_bytes: u64) -> usize {
+        (memory_bytes / 64).clamp(256 << 20, 16 << 30) as usize
+    }
 }
 
 #[cfg(test)]
@@ -70,5 +100,17 @@ mod tests {
             [64 << 20, 512 << 20, 2 << 30, 16 << 30].map(MachineLimits::background_requests),
             [64, 64, 256, 1024]
         );
+    }
+
+    #[test]
+    fn small_machine_keeps_small_sizes() {
+        let threads = |cores| {
+            let machine = MachineLimits { cores, descriptors: 1024 };
+            [machine.malloc_arenas(), machine.library_threads(), machine.database_jobs()]
+        };
+        assert_eq!([2, 200].map(threads), [[2, 2, 2], [32, 12, 16]]);
+        assert_eq!([2, 200].map(|cores| MachineLimits { cores, descriptors: 0 }.directory_transfer_factor()), [1, 8]);
+        assert_eq!([64 << 20, 16 << 30].map(MachineLimits::checksum_cache_bytes), [8 << 20, 256 << 20]);
+        assert_eq!([0, 128 << 30, 2 << 40].map(MachineLimits::database_cache_bytes), [256 << 20, 2 << 30, 16 << 30]);
     }
 }

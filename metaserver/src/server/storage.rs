@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pando_engine::kv::any::AnyKv;
-use pando_engine::kv::rocks::{MEMTABLE_BYTES_MAX, RocksKv};
+use pando_engine::kv::rocks::{MEMTABLE_BYTES_MAX, RocksKv, RocksSizes};
 use pando_raft::{Host, RaftError, RaftOptions};
 use pando_rpc::Pool;
 use pando_segments::Disk;
@@ -63,8 +63,12 @@ pub(super) struct Storage {
 impl Storage {
     pub(super) fn open_state(&self) -> Result<Arc<AnyKv>, ServerError> {
         damage::check_state_files(&self.state)?;
-        let kv =
-            run_blocking(|| RocksKv::open_on_small_disk(&self.state, self.config.cache_bytes, self.memtable_bytes()));
+        let sizes = RocksSizes {
+            cache_bytes: self.config.cache_bytes,
+            memtable_bytes: self.memtable_bytes(),
+            background_jobs: pando_tasks::MachineLimits::of_process().database_jobs(),
+        };
+        let kv = run_blocking(|| RocksKv::open_with(&self.state, sizes));
         let kv = kv.map_err(|source| ServerError::State { dir: self.state.clone(), source })?;
         Ok(Arc::new(AnyKv::Rocks(kv.blocking_through(|work| run_blocking(work)))))
     }

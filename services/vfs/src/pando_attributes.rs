@@ -69,6 +69,18 @@ impl MountReport<'_> {
             "The most concurrent requests to a bucket",
             machine.store_requests() as u64,
         );
+        let buffer_bytes = self.client.buffer_bytes_max();
+        page.number(
+            "background_requests_limit",
+            "The read-aheads and page writes that the kernel may have in flight",
+            u64::from(MachineLimits::background_requests(buffer_bytes)),
+        );
+        page.number(
+            "checksum_cache_bytes_limit",
+            "The most memory for the checksums of segments",
+            MachineLimits::checksum_cache_bytes(buffer_bytes) as u64,
+        );
+        page.number("malloc_arenas", "The arenas of the memory allocator", machine.malloc_arenas() as u64);
         let has_unsaved = u64::from(self.client.has_unsaved_changes());
         page.number("unsaved_changes", "1 if only this mount has some accepted data or directory entries", has_unsaved);
         page.number("mount_crashes_total", "Restarts of the mount after a crash", self.restarts.crashes);

@@ -22,6 +22,7 @@ use toml::de::{DeTable, DeValue};
 
 use super::ServerArgs;
 use crate::output::{self, Text};
+use crate::server_flags::default_config;
 
 const EXAMPLE: &str = include_str!("example.toml");
 const HINT: &str = "`pando help config` shows all keys";
@@ -57,7 +58,7 @@ pub(super) fn load(path: &Path, command: &Command, words: &[OsString]) -> anyhow
     let all = matches(command, words.iter().cloned().chain(from_file.map(OsString::from))).with_context(unusable)?;
     let mut server = ServerArgs::from_arg_matches(&all)?;
 
-    let mut config = Config::new(server.data.clone().unwrap_or_default(), "");
+    let mut config = default_config(server.data.clone().unwrap_or_default(), "");
     // The file's endpoint belongs to the file's store, so `apply` drops the endpoint if a flag
     // names the store.
     let settings = &mut server.settings;

@@ -46,7 +46,7 @@ fn every_key_has_the_effect_of_its_flag() {
 
 #[test]
 fn example_and_help_name_the_true_defaults() {
-    let expected = Config::new("/var/lib/pando/meta", "file:///var/lib/pando/objects");
+    let expected = default_config("/var/lib/pando/meta", "file:///var/lib/pando/objects");
     assert_eq!(load_with(EXAMPLE, &[]).unwrap().1, expected);
     assert_eq!(load_with(EXAMPLE.replace("Default:\n#", "\n"), &[]).unwrap().1, expected);
     let listen = flags().into_iter().find(|flag| flag.get_id() == "listen").unwrap();
@@ -60,7 +60,7 @@ fn keys_of_0_1_0_keep_their_meaning() {
     let new = "cache-memory = '8MB'\njoin = 'a:1, b:1'\nzone = 'z'\nrack = 'r'\nmachine = 'm'\ntls = '/t'";
     assert_eq!(config(old, &[]), config(new, &[]));
     assert_eq!((config(old, &[]).cache_bytes, config(old, &[]).labels.node.as_str()), (8 << 20, "m"));
-    assert_eq!(config("join = []\n[labels]\nzone = ''", &[]), Config::new("/d", "s3://b"));
+    assert_eq!(config("join = []\n[labels]\nzone = ''", &[]), default_config("/d", "s3://b"));
 }
 
 #[test]

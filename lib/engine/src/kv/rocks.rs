@@ -31,6 +31,14 @@ const CURSOR_KEYS_MIN: usize = 8;
 /// Runs work that waits for the disk, in a way that does not hold up the caller's other work.
 pub type RunBlocking = fn(&dyn Fn() -> Result<(), KvError>) -> Result<(), KvError>;
 
+#[derive(Debug, Clone, Copy)]
+pub struct RocksSizes {
+    pub cache_bytes: usize,
+    /// The disk needs free space for a little more than ten memtables.
+    pub memtable_bytes: usize,
+    pub background_jobs: usize,
+}
+
 pub struct RocksKv {
     db: DB,
     without_waiting: WriteOptions,
@@ -41,12 +49,13 @@ pub struct RocksKv {
 impl RocksKv {
     /// Opens or creates the store in `dir`, with a block cache of `cache_bytes`.
     pub fn open(dir: &Path, cache_bytes: usize) -> Result<RocksKv, KvError> {
-        RocksKv::open_on_small_disk(dir, cache_bytes, MEMTABLE_BYTES_MAX)
+        RocksKv::open_with(dir, RocksSizes { cache_bytes, memtable_bytes: MEMTABLE_BYTES_MAX, background_jobs: 2 })
     }
 
-    /// Like `open`, with smaller memtables. The disk needs free space for a little more than ten.
-    pub fn open_on_small_disk(dir: &Path, cache_bytes: usize, memtable_bytes: usize) -> Result<RocksKv, KvError> {
+    pub fn open_with(dir: &Path, sizes: RocksSizes) -> Result<RocksKv, KvError> {
+        let RocksSizes { cache_bytes, memtable_bytes, background_jobs } = sizes;
         let mut options = options(cache_bytes);
+        options.set_max_background_jobs(background_jobs as i32);
         options.set_write_buffer_size(memtable_bytes);
         options.set_target_file_size_base(memtable_bytes as u64);
         // Every fourth flush rewrites the whole first level, however little was flushed. Records
@@ -112,7 +121,6 @@ fn options(cache_bytes: usize) -> Options {
     // Each create looks for a name that is absent, and most reads of a large state miss here.
     options.set_memtable_whole_key_filtering(true);
     options.set_memtable_prefix_bloom_ratio(MEMTABLE_FILTER_SHARE);
-    options.set_max_background_jobs(2);
     options.set_bytes_per_sync(1 << 20);
     options.set_max_open_files(OPEN_FILES_MAX);
     options.set_keep_log_file_num(2);
@@ -296,7 +304,8 @@ mod tests {
     fn a_stalled_write_runs_as_blocking_work_and_is_not_lost() {
         static STALLED: AtomicBool = AtomicBool::new(false);
         let dir = tempfile::tempdir().unwrap();
-        let kv = RocksKv::open_on_small_disk(dir.path(), 4 << 20, 64 << 10).unwrap().blocking_through(|work| {
+        let sizes = RocksSizes { cache_bytes: 4 << 20, memtable_bytes: 64 << 10, background_jobs: 2 };
+        let kv = RocksKv::open_with(dir.path(), sizes).unwrap().blocking_through(|work| {
             STALLED.store(true, Ordering::Relaxed);
             work()
         });

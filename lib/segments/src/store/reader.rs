@@ -12,7 +12,7 @@
 //! - A block with a wrong checksum is fetched a second time, because the network may have damaged
 //!   it.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -22,11 +22,12 @@ use futures::future::{BoxFuture, WeakShared};
 use object_store::GetRange;
 use object_store::path::Path;
 use pando_types::SegmentId;
-use pando_types::limits::{CHECKSUM_BLOCK_BYTES, FOOTER_CACHE_BYTES, STORE_REQUESTS_MAX};
+use pando_types::limits::{CHECKSUM_BLOCK_BYTES, STORE_REQUESTS_MAX};
 use parking_lot::Mutex;
 
 use crate::error::SegmentError;
 use crate::format::{self, Checks, FormatError, SegmentOwner, TAIL_BYTES_MAX};
+use crate::store::checks_cache::ChecksCache;
 use crate::store::objects::{ObjectPart, Objects, RequestFailure};
 
 type Fetch = BoxFuture<'static, Result<Arc<Checks>, SegmentError>>;
@@ -47,13 +48,13 @@ pub(crate) enum RangeEnd {
 #[derive(Debug)]
 pub(crate) struct Reader {
     pub(crate) objects: Objects,
-    cache: Mutex<ChecksCache>,
+    pub(crate) cache: ChecksCache,
     fetches: Mutex<HashMap<SegmentId, WeakShared<Fetch>>>,
 }
 
 impl Reader {
     pub(crate) fn new(objects: Objects) -> Reader {
-        Reader { objects, cache: Mutex::default(), fetches: Mutex::default() }
+        Reader { objects, cache: ChecksCache::default(), fetches: Mutex::default() }
     }
 
     /// Reads a range of a segment's data.
@@ -91,7 +92,7 @@ impl Reader {
     }
 
     pub(crate) fn known_length(&self, id: SegmentId) -> Option<u64> {
-        Some(self.cache.lock().find(id)?.data_length)
+        Some(self.cache.find(id)?.data_length)
     }
 
     /// The block that holds a byte, if the segment's checks are in the cache.
@@ -151,11 +152,11 @@ impl Reader {
     }
 
     pub(crate) fn remember(&self, id: SegmentId, checks: Checks) {
-        self.cache.lock().insert(id, Arc::new(checks), FOOTER_CACHE_BYTES);
+        self.cache.insert(id, Arc::new(checks));
     }
 
     pub(crate) fn forget(&self, id: SegmentId) {
-        self.cache.lock().remove(id);
+        self.cache.remove(id);
     }
 
     async fn read_once(
@@ -172,7 +173,7 @@ impl Reader {
             RangeEnd::Inside => range.clone(),
             RangeEnd::NearEnd => range.start..range.start.saturating_add(1),
         };
-        let cached = self.cache.lock().find(id);
+        let cached = self.cache.find(id);
         let (checks, bytes) = match cached {
             Some(checks) => {
                 self.check_end(id, &checks, &needed)?;
@@ -216,7 +217,7 @@ impl Reader {
         let checks = match format::decode_tail(id, tail, part.object_bytes) {
             Ok(checks) if reaches_end => {
                 let checks = Arc::new(checks);
-                self.cache.lock().insert(id, Arc::clone(&checks), FOOTER_CACHE_BYTES);
+                self.cache.insert(id, Arc::clone(&checks));
                 checks
             }
             _ => self.checks(id, key).await?,
@@ -241,7 +242,7 @@ impl Reader {
     async fn checks(self: &Arc<Self>, id: SegmentId, key: &Path) -> Result<Arc<Checks>, SegmentError> {
         let fetch = {
             let mut fetches = self.fetches.lock();
-            if let Some(checks) = self.cache.lock().find(id) {
+            if let Some(checks) = self.cache.find(id) {
                 return Ok(checks);
             }
             if let Some(fetch) = fetches.get(&id).and_then(WeakShared::upgrade) {
@@ -267,7 +268,7 @@ impl Reader {
         let checks = decoded.map(Arc::new);
         let mut fetches = self.fetches.lock();
         if let Ok(checks) = &checks {
-            self.cache.lock().insert(id, Arc::clone(checks), FOOTER_CACHE_BYTES);
+            self.cache.insert(id, Arc::clone(checks));
         }
         fetches.remove(&id);
         checks
@@ -290,78 +291,5 @@ impl Reader {
 
     fn corrupt(&self, id: SegmentId, why: String) -> SegmentError {
         SegmentError::Corrupt { segment: id, store: self.objects.name.to_string(), why }
-    }
-}
-
-/// The checks of the most recently used segments.
-#[derive(Debug, Default)]
-struct ChecksCache {
-    entries: HashMap<SegmentId, (Arc<Checks>, u64)>,
-    /// The segments by their last use, oldest first.
-    order: BTreeMap<u64, SegmentId>,
-    uses: u64,
-    bytes: usize,
-}
-
-/// The approximate memory for one entry in both maps.
-const ENTRY_BYTES: usize = 96;
-
-impl ChecksCache {
-    fn find(&mut self, id: SegmentId) -> Option<Arc<Checks>> {
-        let (checks, used) = self.entries.get_mut(&id)?;
-        self.order.remove(used);
-        self.uses += 1;
-        *used = self.uses;
-        self.order.insert(self.uses, id);
-        Some(Arc::clone(checks))
-    }
-
-    fn insert(&mut self, id: SegmentId, checks: Arc<Checks>, limit_bytes: usize) {
-        self.remove(id);
-        self.uses += 1;
-        self.bytes += checks.memory_bytes() + ENTRY_BYTES;
-        self.entries.insert(id, (checks, self.uses));
-        self.order.insert(self.uses, id);
-        while self.bytes > limit_bytes {
-            let Some((_, oldest)) = self.order.first_key_value() else { break };
-            self.remove(*oldest);
-        }
-    }
-
-    fn remove(&mut self, id: SegmentId) {
-        if let Some((checks, used)) = self.entries.remove(&id) {
-            self.order.remove(&used);
-            self.bytes -= checks.memory_bytes() + ENTRY_BYTES;
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use pando_types::SessionId;
-
-    fn checks(blocks: usize) -> Arc<Checks> {
-        Arc::new(Checks { data_length: 0, owner_count: 0, owners_crc: 0, crcs: vec![0; blocks].into() })
-    }
-
-    #[test]
-    fn the_cache_is_bounded_and_forgets_the_oldest() {
-        let id = |sequence| SegmentId { session: SessionId(1), sequence };
-        let one = checks(256).memory_bytes() + ENTRY_BYTES;
-        let mut cache = ChecksCache::default();
-        for sequence in 0..3 {
-            cache.insert(id(sequence), checks(256), 3 * one);
-        }
-        assert!(cache.find(id(0)).is_some(), "all three fit");
-        cache.insert(id(3), checks(256), 3 * one);
-        assert!(cache.find(id(1)).is_none(), "the least recently used entry is evicted");
-        assert!(cache.find(id(0)).is_some() && cache.find(id(2)).is_some() && cache.find(id(3)).is_some());
-        cache.insert(id(3), checks(0), 3 * one);
-        assert_eq!(cache.bytes, 2 * one + checks(0).memory_bytes() + ENTRY_BYTES);
-        for sequence in 0..4 {
-            cache.remove(id(sequence));
-        }
-        assert_eq!((cache.bytes, cache.entries.len(), cache.order.len()), (0, 0, 0));
     }
 }
