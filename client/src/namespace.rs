@@ -10,6 +10,7 @@ mod adoption;
 mod async_names;
 mod batches;
 pub(crate) mod delegation;
+mod linked_names;
 mod lookahead;
 mod name_hints;
 mod open_files;
@@ -48,6 +49,7 @@ pub(crate) struct Namespace {
 struct SharedNamespace {
     delegations: Delegations,
     hints: NameHints,
+    linked_names: linked_names::LinkedNames,
     /// Whether delegations are turned off.
     sync_names: bool,
     /// Whether delegations also remove and rename.
@@ -64,6 +66,7 @@ impl Namespace {
         let shared = SharedNamespace {
             delegations: Delegations::new(meta.clone()),
             hints: NameHints::new(),
+            linked_names: linked_names::LinkedNames::new(),
             sync_names,
             async_names: AtomicBool::new(false),
             changes: OwnChanges::new(),
@@ -487,7 +490,7 @@ impl Namespace {
     /// A symbolic link's target. EINVAL for anything else.
     pub(crate) async fn readlink(&self, inode: InodeId) -> Result<Vec<u8>, FsError> {
         self.deliver_for(&[inode]).await;
-        self.meta.readlink(inode).await
+        self.meta.readlink(inode).await.inspect(|target| self.shared.linked_names.record(inode, target))
     }
 
     /// The parent of a directory. The root is its own parent.

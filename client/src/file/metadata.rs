@@ -153,12 +153,12 @@ pub(crate) trait Metadata: SegmentMetadata {
     fn directory(&self, _inode: InodeId) -> Option<InodeId> {
         None
     }
-    /// A directory and a name that the inode was last seen with. It is slow.
+    /// The directory and the name by which programs know a shard of a model. It is slow.
     fn name(&self, _inode: InodeId) -> Option<(InodeId, FileName)> {
         None
     }
-    /// Looks a name up for a prefetch, so an error counts as absence.
-    fn find(&self, _directory: InodeId, _name: FileName) -> BoxFuture<'_, Option<Attr>> {
+    /// Looks up another shard of the file `beside`. It is for a prefetch, so an error is absence.
+    fn find(&self, _beside: InodeId, _directory: InodeId, _name: FileName) -> BoxFuture<'_, Option<Attr>> {
         Box::pin(async { None })
     }
     /// The last known path of the inode, for messages.

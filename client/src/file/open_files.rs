@@ -81,6 +81,8 @@ pub(crate) struct Files {
     pub(crate) pressure: watch::Sender<Level>,
     /// The latest sample of the host's memory.
     pub(super) signals: Mutex<MemorySignals>,
+    /// The memory of the host or control group by that sample, for reads, which take no such lock.
+    pub(super) host_memory_bytes: AtomicU64,
     pub(super) table: Arc<OpenTable>,
     pub(crate) losses: Arc<Losses>,
     pub(super) handles: DashMap<HandleId, Arc<FileHandle>, RandomState>,

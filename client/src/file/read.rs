@@ -340,6 +340,10 @@ impl Files {
                 None => {
                     let to = self.chunks.next_start(segment, at).map_or(end, |start| start.min(end));
                     let offset = extent.offset + (at - extent.segment_offset);
+                    if let Some(shared) = file.plan.get().filter(|_| caches == ReadCaches::All && !segment.is_logged())
+                    {
+                        shared.plan.lock().note_missing(offset);
+                    }
                     self.fetch_part(file, Extent { offset, length: to - at, segment, segment_offset: at }, caches)
                         .await?
                 }

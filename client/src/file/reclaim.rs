@@ -32,6 +32,7 @@ pub(super) async fn follow_pressure(worker: Worker, files: Weak<Files>, bytes: u
     let on_sample = |signals, level: Level| {
         let files = files.upgrade()?;
         *files.lock_signals() = signals;
+        files.host_memory_bytes.store(signals.limit_bytes(), std::sync::atomic::Ordering::Relaxed);
         let floor = files.floor_bytes(bytes);
         let total = level.buffer_bytes(bytes, floor);
         let group = files.segments.group();

@@ -88,6 +88,7 @@ impl Files {
             page_copies: PageCopies::new(budget.clone()),
             budget,
             buffer_bytes_max: buffer_bytes,
+            host_memory_bytes: Default::default(),
             local: buffers.local.clone(),
             pressure: watch::Sender::new(Level::Free),
             signals: Mutex::default(),

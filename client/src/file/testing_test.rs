@@ -306,7 +306,7 @@ impl Metadata for FakeServer {
         names.iter().find(|(_, found)| **found == inode).map(|(name, _)| (InodeId::ROOT, name.clone()))
     }
 
-    fn find(&self, _directory: InodeId, name: FileName) -> BoxFuture<'_, Option<Attr>> {
+    fn find(&self, _beside: InodeId, _directory: InodeId, name: FileName) -> BoxFuture<'_, Option<Attr>> {
         let inode = self.names.lock().unwrap().get(&name).copied();
         Box::pin(async move { inode.map(|inode| self.attr(inode)) })
     }

@@ -245,11 +245,11 @@ impl Metadata for Namespace {
     }
 
     fn name(&self, inode: InodeId) -> Option<(InodeId, FileName)> {
-        self.hints().name(inode)
+        self.shard_name(inode)
     }
 
-    fn find(&self, directory: InodeId, name: FileName) -> BoxFuture<'_, Option<Attr>> {
-        Box::pin(async move { self.lookup(directory, &name).await.ok() })
+    fn find(&self, beside: InodeId, directory: InodeId, name: FileName) -> BoxFuture<'_, Option<Attr>> {
+        Box::pin(async move { self.find_shard(beside, directory, &name).await })
     }
 
     fn path(&self, inode: InodeId) -> String {

@@ -6,6 +6,7 @@ import os
 import random
 
 import harness
+import pytest
 
 from .rig import MIB, metric
 
@@ -26,11 +27,17 @@ def load_shard(path, tensors):
             assert mapped[start : start + MIB] == BLOCK
 
 
-def test_load_of_one_shard_prefetches_the_following_ones(rig):
+@pytest.mark.parametrize("has_links", [False, True], ids=["folder", "hugging-face-cache"])
+def test_load_of_one_shard_prefetches_the_following_ones(rig, has_links):
     names = [f"model-{number:05}-of-00003.safetensors" for number in (1, 2, 3)]
     with rig.mounted() as root:
         for name in names:
             save_shard(root / name, 8)
+        if has_links:
+            (root / "blobs").mkdir()
+            for number, name in enumerate(names):
+                (root / name).rename(root / f"blobs/{number}")
+                (root / name).symlink_to(f"blobs/{number}")
     rig.fetched_mib()
     mount = rig.mount_at(rig.folder / "loader")
     load_shard(mount.point / names[1], 8)

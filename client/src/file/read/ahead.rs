@@ -12,6 +12,7 @@ use pando_types::{Extent, InodeId, SegmentId};
 
 use super::chunks::{ChunkFetch, ChunkKind};
 use super::neighbours::Region;
+use super::plan_table::SharedPlan;
 use super::prefetch::{FETCH_BYTES, SLOW_WINDOW_MAX, StreamRead};
 use crate::file::Files;
 use crate::file::handle::ReadCaches;
@@ -42,7 +43,10 @@ impl Files {
         if is_far && caches == ReadCaches::All && offset == 0 && file_bytes <= PACKED_FILE_BYTES_MAX as u64 {
             self.prefetch_neighbours(file, window_max);
         }
-        if self.is_cached_by_segment(file_bytes) {
+        // A stream would also fetch what the kernel has already.
+        let is_planned = |shared: &Arc<SharedPlan>| shared.plan.lock().has_prefetched(&(offset..offset + length));
+        if self.is_cached_by_segment(file_bytes) || caches == ReadCaches::All && file.plan.get().is_some_and(is_planned)
+        {
             return;
         }
         let free_bytes = self.chunks.free_bytes();
@@ -154,7 +158,7 @@ impl Files {
 
 /// The stored extents in a range, and the offset up to which the content map is known. Its other
 /// pages are only fetched when a read reaches them.
-fn stored_extents(state: &FileState, range: Range<u64>) -> (Vec<Extent>, u64) {
+pub(super) fn stored_extents(state: &FileState, range: Range<u64>) -> (Vec<Extent>, u64) {
     let mut extents: Vec<Extent> = Vec::new();
     let mut at = range.start;
     while at < range.end {

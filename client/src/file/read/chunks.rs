@@ -1,14 +1,15 @@
 //! The memory cache for ranges of segments (chunks) that were prefetched, just written or read by a
 //! batch. Segments never change, so a chunk is never stale.
 //!
-//! Not here: which ranges are prefetched (`prefetch.rs`).
+//! Not here: which ranges are prefetched (`prefetch.rs`), and their order (`chunks/index.rs`).
 //!
 //! Invariants:
 //! - Chunks take their memory from the budget, and stay within the cache's share of it.
 //! - A chunk is fetched once, however many readers wait for it.
 //! - Chunks that were read to their end are evicted first.
 
-use std::collections::BTreeMap;
+mod index;
+
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,71 +18,31 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use pando_segments::SegmentError;
 use pando_types::SegmentId;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
+pub(crate) use self::index::ChunkKind;
+use self::index::{Chunk, ChunkShards, Fetched};
 use crate::file::state::dirty::ByteRun;
 use crate::file::state::sealed::{SealedBlock, SegmentLocation};
 use crate::memory::budget::{Budget, MemoryGrant, Purpose};
 
 /// An unread chunk may be evicted after it was unused for this long.
 const IDLE_TIME: Duration = Duration::from_secs(5);
+/// The search for such chunks takes the lock of each shard, so it is made only this often.
+const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
 /// A block with more runs is not cached: the index would cost as much memory as the data.
 const RUNS_KEPT_MAX: usize = 32;
 /// Fewer bytes are not kept after a read, for the same reason.
 const SPARE_BYTES_MIN: usize = 4096;
 
-/// The result of fetching a chunk, or `None` while the fetch runs.
-type Fetched = Option<Result<Bytes, SegmentError>>;
-
-/// Why a chunk is in the cache.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ChunkKind {
-    /// It was prefetched or written as a part of one file.
-    Stream,
-    /// It has the neighbours of a small file. It starts with a checksum block.
-    Region,
-    /// No reader is expected, so the chunk is evicted before prefetched ones.
-    Spare,
-}
-
 /// The cached chunks of one client.
 pub(crate) struct ChunkCache {
-    index: Mutex<ChunkIndex>,
+    shards: ChunkShards,
+    /// When idle chunks were last looked for.
+    swept: Mutex<Instant>,
     budget: Arc<Budget>,
     share: AtomicU64,
-}
-
-#[derive(Default)]
-struct ChunkIndex {
-    chunks: BTreeMap<(SegmentId, u64), Chunk>,
-    /// The chunks in eviction order. A chunk with a negative key may be evicted at once.
-    order: BTreeMap<i64, (SegmentId, u64)>,
-    clock: i64,
-    bytes: u64,
-    /// The bytes of the chunks that wait for their readers.
-    unread_bytes: u64,
-}
-
-struct Chunk {
-    length: u64,
-    used: i64,
-    begun: Instant,
-    touched: Instant,
-    kind: ChunkKind,
-    fetched: watch::Receiver<Fetched>,
-    grant: MemoryGrant,
-}
-
-impl Chunk {
-    fn new(length: u64, fetched: watch::Receiver<Fetched>, grant: MemoryGrant) -> Chunk {
-        let now = Instant::now();
-        Chunk { length, used: 0, begun: now, touched: now, kind: ChunkKind::Stream, fetched, grant }
-    }
-
-    fn unread_bytes(&self) -> u64 {
-        if self.used > 0 { self.length } else { 0 }
-    }
 }
 
 /// A chunk that was found in the cache. Its fetch may still be running.
@@ -106,20 +67,21 @@ pub(crate) struct ChunkFetch {
 impl ChunkCache {
     /// An empty cache that takes at most `share` bytes of the budget.
     pub(crate) fn new(budget: Arc<Budget>, share: u64) -> Arc<ChunkCache> {
-        Arc::new(ChunkCache { index: Mutex::default(), budget, share: AtomicU64::new(share) })
+        let swept = Mutex::new(Instant::now());
+        Arc::new(ChunkCache { shards: ChunkShards::new(), swept, budget, share: AtomicU64::new(share) })
     }
 
     /// Changes the cache's share of the budget, and evicts chunks beyond it.
     pub(crate) fn set_share(&self, share: u64) {
         self.share.store(share, Ordering::Relaxed);
-        let over = self.lock().bytes.saturating_sub(share);
+        let over = self.shards.bytes().saturating_sub(share);
         self.shrink(over);
     }
 
     /// The chunk that holds offset `at` of a segment's data. The caller is about to read up to
     /// `to`.
     pub(crate) fn find(&self, segment: SegmentId, at: u64, to: u64) -> Option<ChunkRef> {
-        let mut index = self.lock();
+        let mut index = self.shards.of(segment);
         let (start, chunk) = index.holding(segment, at)?;
         let found = ChunkRef {
             start,
@@ -128,23 +90,40 @@ impl ChunkCache {
             begun: chunk.begun,
             fetched: chunk.fetched.clone(),
         };
-        index.touch((segment, start), to >= start + found.length);
+        index.note_read((segment, start), at, to);
         Some(found)
+    }
+
+    /// Makes the chunks within a range wait until all their bytes are read, in whatever order.
+    pub(crate) fn keep_until_read(&self, segment: SegmentId, range: Range<u64>) {
+        let mut index = self.shards.of(segment);
+        let mut unread = Vec::new();
+        for (key, chunk) in index.chunks.range_mut((segment, range.start)..(segment, range.end)) {
+            if chunk.kind == ChunkKind::Stream && key.1 + chunk.length <= range.end {
+                chunk.is_planned = true;
+                chunk.read_bytes = 0;
+                unread.push(*key);
+            }
+        }
+        unread.into_iter().for_each(|key| index.touch(key, false));
     }
 
     /// The kind of the chunk that holds offset `at`. Does not count as a use.
     pub(crate) fn kind_at(&self, segment: SegmentId, at: u64) -> Option<ChunkKind> {
-        self.lock().holding(segment, at).map(|(_, chunk)| chunk.kind)
+        self.shards.of(segment).holding(segment, at).map(|(_, chunk)| chunk.kind)
     }
 
     /// Whether one chunk holds all of a range.
     pub(crate) fn covers(&self, segment: SegmentId, range: &Range<u64>) -> bool {
-        self.lock().holding(segment, range.start).is_some_and(|(start, chunk)| start + chunk.length >= range.end)
+        self.shards
+            .of(segment)
+            .holding(segment, range.start)
+            .is_some_and(|(start, chunk)| start + chunk.length >= range.end)
     }
 
     /// The first part of a range that only spare chunks hold, or none.
     pub(crate) fn first_gap(&self, segment: SegmentId, range: Range<u64>) -> Option<Range<u64>> {
-        let index = self.lock();
+        let index = self.shards.of(segment);
         let mut at = range.start;
         while at < range.end {
             match index.holding(segment, at) {
@@ -166,18 +145,16 @@ impl ChunkCache {
 
     /// The bytes that can be prefetched without evicting a chunk that waits for its reader.
     pub(crate) fn free_bytes(&self) -> u64 {
-        let mut index = self.lock();
-        while let Some((_, &key)) = index.order.range(0..).next()
-            && index.chunks[&key].touched.elapsed() > IDLE_TIME
-        {
-            index.touch(key, true);
+        if let Some(mut swept) = self.swept.try_lock().filter(|swept| swept.elapsed() >= SWEEP_INTERVAL) {
+            *swept = Instant::now();
+            self.shards.each().for_each(|mut index| index.finish_idle(IDLE_TIME));
         }
-        self.share.load(Ordering::Relaxed).saturating_sub(index.unread_bytes)
+        self.share().saturating_sub(self.shards.unread_bytes())
     }
 
     /// Where the first chunk after `at` begins.
     pub(crate) fn next_start(&self, segment: SegmentId, at: u64) -> Option<u64> {
-        let index = self.lock();
+        let index = self.shards.of(segment);
         let (key, _) = index.chunks.range((segment, at + 1)..).next()?;
         (key.0 == segment).then_some(key.1)
     }
@@ -196,7 +173,7 @@ impl ChunkCache {
         }
         let grant = self.budget.try_take(Purpose::Buffer, length)?;
         // A search only looks at the nearest chunk, so these would hide the new one.
-        let hidden = self.lock().remove_within(segment, &range);
+        let hidden = self.shards.of(segment).remove_within(segment, &range);
         drop(hidden);
         self.fetching((segment, range.start), length, grant, kind)
     }
@@ -244,7 +221,7 @@ impl ChunkCache {
         kind: ChunkKind,
     ) -> Option<ChunkFetch> {
         let (sender, fetched) = watch::channel(None);
-        self.lock().put(key, Chunk { kind, ..Chunk::new(length, fetched, grant) })?;
+        self.shards.of(key.0).put(key, Chunk { kind, ..Chunk::new(length, fetched, grant) })?;
         Some(ChunkFetch { chunks: self.clone(), key, fetched: sender, done: false })
     }
 
@@ -264,7 +241,7 @@ impl ChunkCache {
         }
         // Divide the memory of the pages evenly among their runs.
         let each = grant.bytes() / runs.len().max(1) as u64;
-        let mut index = self.lock();
+        let mut index = self.shards.of(location.segment);
         for (at, run) in runs {
             let length = run.data.len() as u64;
             let (_, fetched) = watch::channel(Some(Ok(run.data)));
@@ -287,19 +264,19 @@ impl ChunkCache {
     /// Evicts chunks in order, until `bytes` are freed or a chunk must stay.
     fn evict(&self, bytes: u64, may_evict: impl Fn(&Chunk) -> bool) -> u64 {
         let mut freed = 0;
-        let mut evicted = Vec::new();
-        let mut index = self.lock();
-        while freed < bytes {
-            let Some((_, &key)) = index.order.first_key_value() else { break };
-            if !may_evict(&index.chunks[&key]) {
+        while freed < bytes
+            && let Some(mut index) = self.shards.with_first()
+        {
+            let Some((key, chunk)) = index.first() else { continue };
+            if !may_evict(chunk) {
                 break;
             }
-            if let Some(chunk) = index.remove(key) {
-                freed += chunk.length;
-                evicted.push(chunk);
-            }
+            freed += chunk.length;
+            let evicted = index.remove(key);
+            // Freeing its memory takes a while.
+            drop(index);
+            drop(evicted);
         }
-        drop(index);
         freed
     }
 
@@ -308,13 +285,13 @@ impl ChunkCache {
         if length > share {
             return false;
         }
-        let over = (self.lock().bytes + length).saturating_sub(share);
+        let over = (self.shards.bytes() + length).saturating_sub(share);
         over == 0 || self.shrink(over) >= over
     }
 
     /// Removes the chunk of a fetch that has failed, or shortens it to the bytes that there are.
     fn settle(&self, key: (SegmentId, u64), fetched: &watch::Sender<Fetched>, length: u64) {
-        let mut index = self.lock();
+        let mut index = self.shards.of(key.0);
         let is_changed = |chunk: &Chunk| chunk.length != length && chunk.fetched.same_channel(&fetched.subscribe());
         if !index.chunks.get(&key).is_some_and(is_changed) {
             return;
@@ -326,57 +303,6 @@ impl ChunkCache {
         }
         drop(index);
         drop(unused);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, ChunkIndex> {
-        self.index.lock()
-    }
-}
-
-impl ChunkIndex {
-    /// The chunk that holds offset `at`, with its start.
-    fn holding(&self, segment: SegmentId, at: u64) -> Option<(u64, &Chunk)> {
-        let (key, chunk) = self.chunks.range(..=(segment, at)).next_back()?;
-        (key.0 == segment && at < key.1 + chunk.length).then_some((key.1, chunk))
-    }
-
-    fn touch(&mut self, key: (SegmentId, u64), finished: bool) {
-        self.clock += 1;
-        // Finished and spare chunks are evicted before all others, in the order of their last use.
-        if let Some(chunk) = self.chunks.get_mut(&key) {
-            self.order.remove(&chunk.used);
-            self.unread_bytes -= chunk.unread_bytes();
-            chunk.used = if finished || chunk.kind == ChunkKind::Spare { i64::MIN + self.clock } else { self.clock };
-            chunk.touched = Instant::now();
-            self.unread_bytes += chunk.unread_bytes();
-            self.order.insert(chunk.used, key);
-        }
-    }
-
-    fn remove(&mut self, key: (SegmentId, u64)) -> Option<Chunk> {
-        let chunk = self.chunks.remove(&key)?;
-        self.bytes -= chunk.length;
-        self.unread_bytes -= chunk.unread_bytes();
-        self.order.remove(&chunk.used);
-        Some(chunk)
-    }
-
-    fn remove_within(&mut self, segment: SegmentId, range: &Range<u64>) -> Vec<Chunk> {
-        let starting = self.chunks.range((segment, range.start)..(segment, range.end));
-        let within: Vec<_> =
-            starting.filter(|(key, chunk)| key.1 + chunk.length <= range.end).map(|(key, _)| *key).collect();
-        within.into_iter().filter_map(|key| self.remove(key)).collect()
-    }
-
-    /// Returns `None` and does nothing if the chunk exists.
-    fn put(&mut self, key: (SegmentId, u64), chunk: Chunk) -> Option<()> {
-        if self.chunks.contains_key(&key) {
-            return None;
-        }
-        self.bytes += chunk.length;
-        self.chunks.insert(key, Chunk { used: 0, ..chunk });
-        self.touch(key, false);
-        Some(())
     }
 }
 
@@ -446,6 +372,17 @@ mod tests {
         assert_eq!((chunks.kind_at(segment(1), 150), chunks.free_bytes(), budget.usage().0), (None, 350, 150));
         assert!(chunks.find(segment(1), 100, 150).is_some());
         assert_eq!(chunks.free_bytes(), 500, "it is read to its end");
+    }
+
+    #[tokio::test]
+    async fn planned_chunk_waits_for_all_its_bytes_in_any_order() {
+        let chunks = ChunkCache::new(Budget::new(1000, 100), 300);
+        chunks.begin(segment(1), 0..100, ChunkKind::Stream).unwrap().finish(Ok(Bytes::from(vec![0; 100])));
+        chunks.keep_until_read(segment(1), 0..100);
+        chunks.find(segment(1), 60, 120).unwrap();
+        assert_eq!((chunks.free_bytes(), chunks.shrink(100)), (200, 0));
+        chunks.find(segment(1), 0, 60).unwrap();
+        assert_eq!((chunks.free_bytes(), chunks.shrink(100)), (300, 100));
     }
 
     #[tokio::test]

@@ -12,6 +12,7 @@ pub(crate) mod credit;
 pub(crate) mod formats;
 mod page_faults;
 pub(crate) mod tensors;
+mod touches;
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -21,6 +22,7 @@ use pando_types::RangeSet;
 use self::formats::FileFormat;
 use self::page_faults::PageFaults;
 use self::tensors::Tensors;
+use self::touches::Touches;
 use super::prefetch::{FETCH_BYTES, KERNEL_READ_BYTES};
 use crate::file::handle::HandleId;
 
@@ -36,6 +38,8 @@ const PLACES_WHOLE_ARROW: usize = 2;
 const PLACES_WHOLE_ZIP: usize = 6;
 /// Single page faults often match by chance, so they show slices only after this many in a row.
 const MATCHES_OF_FAULTS: u32 = 4;
+/// A model that fits is fetched whole if the touches of its tensors read this fraction of it.
+const DENSE_TOUCHES: u64 = 8;
 /// Slices were a wrong guess if reads begin at this many places outside them.
 const MISSES_WHOLE: u32 = 4;
 /// A model is fetched whole once a run has passed through tensors of this size.
@@ -49,6 +53,8 @@ const IDLE_TIME: Duration = Duration::from_secs(60);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum PlanScope {
     Undecided,
+    /// The start of each tensor.
+    Touches,
     /// The same part of each tensor.
     Slices,
     Whole,
@@ -61,6 +67,8 @@ pub(crate) struct FilePlan {
     file_bytes: u64,
     format: FileFormat,
     tensors: Option<Tensors>,
+    /// The shards of the file's model, with itself.
+    shard_count: u32,
     progress: PlanProgress,
     faults: PageFaults,
     last_use: Instant,
@@ -85,6 +93,7 @@ struct PlanProgress {
     matches: u32,
     /// The runs that have begun outside the slices.
     misses: u32,
+    touches: Touches,
     last_run: Range<u64>,
     first_reader: Option<HandleId>,
     is_shared: bool,
@@ -113,6 +122,7 @@ impl Default for PlanProgress {
             reread_bytes: 0,
             matches: 0,
             misses: 0,
+            touches: Touches::default(),
             last_run: 0..0,
             first_reader: None,
             is_shared: false,
@@ -127,6 +137,7 @@ impl FilePlan {
             file_bytes,
             format: FileFormat::Unknown,
             tensors: None,
+            shard_count: 1,
             progress: PlanProgress::default(),
             faults: PageFaults::default(),
             last_use: now,
@@ -151,19 +162,37 @@ impl FilePlan {
         }
         self.last_use = read.now;
         let earlier_run = self.progress.last_run.clone();
+        let is_late = self.progress.pending.overlaps(range.start, range.end);
         self.progress.record(range.clone(), read.reader);
         let scope = self.progress.scope;
         if self.is_read_whole(read.cache_bytes) {
             self.expect_whole();
-        } else if scope == PlanScope::Undecided {
-            self.look_for_slices(&earlier_run, &range);
+        } else if scope == PlanScope::Undecided || scope == PlanScope::Touches {
+            self.look_for_touches(&range, read.cache_bytes);
+            // A rank's slices may begin where touches would be, but some of them are longer.
+            if !self.progress.touches.is_continued() {
+                self.look_for_slices(&earlier_run, &range);
+            }
         }
         let needed = self.faults.read(&range, &self.progress.last_run);
         let has_needed = !needed.is_empty();
         self.progress.add_pending(needed);
         let progress = &self.progress;
         let has_work = progress.scope != PlanScope::Undecided || !progress.pending.is_empty();
-        has_needed || progress.scope != scope || (has_work && progress.step_bytes >= FETCH_BYTES)
+        has_needed || is_late || progress.scope != scope || (has_work && progress.step_bytes >= FETCH_BYTES)
+    }
+
+    fn look_for_touches(&mut self, read: &Range<u64>, cache_bytes: u64) {
+        let Some(reads) = self.tensors.as_ref().and_then(|tensors| self.progress.touches.read(tensors, read)) else {
+            return;
+        };
+        // The rest of a larger model would leave the cache before the program copies it.
+        let fits = self.file_bytes.saturating_mul(self.shard_count.into()) <= cache_bytes;
+        if fits && reads.bytes() > self.file_bytes / DENSE_TOUCHES {
+            self.expect_whole();
+        } else {
+            self.progress.expect(PlanScope::Touches, reads);
+        }
     }
 
     fn look_for_slices(&mut self, earlier_run: &Range<u64>, read: &Range<u64>) {
@@ -226,9 +255,10 @@ impl FilePlan {
         Some(self.format)
     }
 
-    pub(crate) fn set_tensors(&mut self, version: u64, tensors: Tensors) {
+    pub(crate) fn set_tensors(&mut self, version: u64, tensors: Tensors, shard_count: u32) {
         if version == self.version {
             self.tensors = Some(tensors);
+            self.shard_count = shard_count;
         }
     }
 
@@ -282,6 +312,20 @@ impl FilePlan {
         self.last_use = now;
     }
 
+    /// Whether the plan has fetched this range for its reader.
+    pub(crate) fn has_prefetched(&self, range: &Range<u64>) -> bool {
+        self.progress.prefetched.contains(range.start, range.end)
+    }
+
+    /// Records that the cache lacks a byte. If it was prefetched, others are probably gone too.
+    pub(crate) fn note_missing(&mut self, offset: u64) {
+        if self.has_prefetched(&(offset..offset + 1)) {
+            let prefetched = std::mem::take(&mut self.progress.prefetched);
+            self.progress.unread_bytes = 0;
+            self.progress.add_pending(prefetched);
+        }
+    }
+
     /// Records that a range needs no prefetch, because a disk of this host has it.
     pub(crate) fn skip(&mut self, range: Range<u64>) {
         self.progress.pending.remove(range.start, range.end);
@@ -304,7 +348,7 @@ impl PlanProgress {
         let run_end = self.read.end_of(range.start).expect("the range is in the set");
         self.last_run = run_start..run_end;
         let is_expected = [&self.pending, &self.prefetched].iter().any(|set| set.overlaps(range.start, range.end));
-        if self.scope == PlanScope::Slices && self.last_run == range && !is_expected {
+        if matches!(self.scope, PlanScope::Touches | PlanScope::Slices) && self.last_run == range && !is_expected {
             self.misses += 1;
         }
         if self.pending.len() < RANGES_MAX {

@@ -15,7 +15,8 @@ use std::time::Instant;
 use futures::future::join_all;
 use pando_types::{FileKind, FileName, InodeId};
 
-use super::file_plan::formats::{FileFormat, HEADER_OFFSET, ShardName, other_shards};
+use super::ahead::stored_extents;
+use super::file_plan::formats::{FileFormat, HEADER_OFFSET, ShardName, other_shards, shard_count};
 use super::file_plan::tensors::Tensors;
 use super::file_plan::{PLANNED_FILE_BYTES_MIN, PlannedRead};
 use super::plan_table::SharedPlan;
@@ -73,7 +74,7 @@ impl Files {
         let format = shared.plan.lock().recognize(offset, bytes);
         let Some(FileFormat::Safetensors { header_bytes }) = format else { return };
         match bytes.get(HEADER_OFFSET as usize..(HEADER_OFFSET + header_bytes) as usize) {
-            Some(header) => set_tensors(file, shared, header),
+            Some(header) => self.set_tensors(file, shared, header),
             None => {
                 let read_header = self.clone().read_header(file.clone(), shared.clone(), header_bytes);
                 self.workers.supervisor().spawn("read-plan", read_header);
@@ -86,8 +87,16 @@ impl Files {
         if let Ok(parts) = self.plan(&file, HEADER_OFFSET, header_bytes).await
             && let Ok(header) = self.fetch_parts(&file, parts, ReadCaches::All).await
         {
-            set_tensors(&file, &shared, &header);
+            self.set_tensors(&file, &shared, &header);
         }
+    }
+
+    fn set_tensors(&self, file: &OpenFile, shared: &SharedPlan, header: &[u8]) {
+        let (version, file_bytes) = file.query(|state| (state.version(), state.size()));
+        let Some(tensors) = Tensors::parse(header, file_bytes) else { return };
+        let name = self.metadata.name(file.inode);
+        let shards = name.map_or(1, |(_, name)| shard_count(&String::from_utf8_lossy(name.as_bytes())));
+        shared.plan.lock().set_tensors(version, tensors, shards);
     }
 
     /// See [`crate::Client::refuses_read_around`].
@@ -96,7 +105,7 @@ impl Files {
         let file = &handle.file;
         let Some(shared) = file.plan.get() else { return false };
         // If a cache can hold the file, later faults find the bytes that this one does not need.
-        let memory_bytes = self.signals.lock().limit_bytes();
+        let memory_bytes = self.host_memory_bytes.load(Ordering::Relaxed);
         let is_beyond_caches = self.local.is_none()
             && memory_bytes > 0
             && file.query(|state| state.size() > memory_bytes && !state.is_mappable);
@@ -159,6 +168,10 @@ impl Files {
             if reached <= range.start {
                 break;
             }
+            for extent in file.query(|state| stored_extents(state, range.start..reached)).0 {
+                let stored = extent.segment_offset..extent.segment_offset + extent.length;
+                self.chunks.keep_until_read(extent.segment, stored);
+            }
             shared.plan.lock().prefetched(range.start..reached, Instant::now());
             fetched += reached - range.start;
         }
@@ -170,12 +183,12 @@ impl Files {
         let Some((directory, name)) = self.metadata.name(file.inode) else { return Vec::new() };
         let count = window.div_ceil(file.query(|state| state.size()).max(1)).min(SHARDS_AHEAD_MAX);
         let names = other_shards(&String::from_utf8_lossy(name.as_bytes()), count as usize);
-        let shards = join_all(names.iter().map(|name| self.find_shard(directory, name))).await;
+        let shards = join_all(names.iter().map(|name| self.find_shard(file, directory, name))).await;
         shards.into_iter().flatten().collect()
     }
 
-    async fn find_shard(&self, directory: InodeId, shard: &ShardName) -> Option<OtherShard> {
-        let attr = self.metadata.find(directory, FileName::new(shard.name.as_bytes()).ok()?).await?;
+    async fn find_shard(&self, file: &OpenFile, directory: InodeId, shard: &ShardName) -> Option<OtherShard> {
+        let attr = self.metadata.find(file.inode, directory, FileName::new(shard.name.as_bytes()).ok()?).await?;
         if attr.kind != FileKind::File || self.is_ahead(attr.inode) {
             return None;
         }
@@ -185,13 +198,10 @@ impl Files {
         };
         let file = self.new_file(page.attr.clone(), false);
         file.with(|state| state.insert_page(0, &page));
+        // A model can have more open shards than the table has plans.
+        if let Some(plan) = self.table.find(attr.inode).and_then(|open| open.plan.get().cloned()) {
+            file.plan.get_or_init(|| plan);
+        }
         Some(OtherShard { file, has_lower_number: shard.has_lower_number })
-    }
-}
-
-fn set_tensors(file: &OpenFile, shared: &SharedPlan, header: &[u8]) {
-    let (version, file_bytes) = file.query(|state| (state.version(), state.size()));
-    if let Some(tensors) = Tensors::parse(header, file_bytes) {
-        shared.plan.lock().set_tensors(version, tensors);
     }
 }

@@ -26,7 +26,7 @@ impl Reader {
         let mut reader = Reader::new(file_bytes);
         reader.read(0..MIB);
         assert!(matches!(reader.plan.recognize(0, &start), Some(FileFormat::Safetensors { .. })));
-        reader.plan.set_tensors(1, Tensors::parse(&start[8..], file_bytes).unwrap());
+        reader.plan.set_tensors(1, Tensors::parse(&start[8..], file_bytes).unwrap(), 1);
         (reader, tensors)
     }
 
@@ -121,6 +121,41 @@ fn slices_give_way_to_the_whole_file_if_they_are_dense_or_wrong() {
         }
         assert!(reader.plan.is_whole_model(), "tensors of {tensor_mibs} MiB");
     }
+}
+
+#[test]
+fn touches_make_a_small_model_whole_and_plan_only_themselves_in_a_large_one() {
+    for (shard_count, margin, is_whole) in [(1, MIB / 2, true), (8, MIB / 2, false), (1, 64 * KIB, false)] {
+        let (mut reader, tensors) = Reader::of_model(&[3; 64]);
+        reader.plan.shard_count = shard_count;
+        let around = |tensor: &Range<u64>| {
+            let page = tensor.start - tensor.start % (4 * KIB);
+            page - margin..page + margin
+        };
+        for tensor in &tensors[1..4] {
+            assert_eq!(reader.plan.pending_bytes(), 0);
+            reader.read(around(tensor));
+        }
+        assert_eq!(reader.plan.is_whole_model(), is_whole);
+        if !is_whole {
+            assert_eq!(reader.prefetch(u64::MAX), Vec::from_iter(tensors[4..].iter().map(around)));
+            tensors[4..].iter().for_each(|tensor| _ = reader.read(around(tensor)));
+            assert_eq!((reader.plan.progress.scope, reader.plan.unread_bytes()), (PlanScope::Touches, 0));
+        }
+    }
+}
+
+#[test]
+fn evicted_bytes_are_planned_again() {
+    let mut reader = Reader::new(200 * MIB);
+    reader.plan.expect_whole();
+    reader.prefetch(100 * MIB);
+    reader.read(0..MIB);
+    reader.plan.note_missing(150 * MIB);
+    assert_eq!(reader.plan.pending_bytes(), 100 * MIB);
+    reader.plan.note_missing(0);
+    assert_eq!((reader.plan.pending_bytes(), reader.plan.unread_bytes()), (199 * MIB, 0));
+    assert!(reader.read(MIB..2 * MIB), "the reader is ahead of the plan");
 }
 
 #[test]

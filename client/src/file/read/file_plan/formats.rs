@@ -82,6 +82,12 @@ pub(crate) fn other_shards(name: &str, count_max: usize) -> Vec<ShardName> {
     numbers.take(count_max).map(shard).collect()
 }
 
+/// The number of shards that a name speaks of, or 1.
+pub(crate) fn shard_count(name: &str) -> u32 {
+    let after = name.rsplit_once("-of-").map_or("", |(_, after)| after);
+    after.split(|c: char| !c.is_ascii_digit()).next().and_then(|total| total.parse().ok()).unwrap_or(1).max(1)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -108,6 +114,7 @@ mod tests {
         );
         assert_eq!(names("é-1-of-000163.fp16.safetensors", 1), ["é-2-of-000163.fp16.safetensors"]);
         assert_eq!(names("m-4294967295-of-4294967295.safetensors", 1), ["m-0000000001-of-4294967295.safetensors"]);
+        assert_eq!(["m-09-of-11.safetensors", "m.safetensors", "m-1-of-x"].map(shard_count), [11, 1, 1]);
         for name in [
             "model.safetensors",
             "data-00000-of-00004.arrow",

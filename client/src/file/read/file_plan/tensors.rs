@@ -47,6 +47,19 @@ impl Tensors {
         (are_apart && tensors.last()?.end <= file_bytes).then_some(Tensors(tensors))
     }
 
+    pub(super) fn starts(&self) -> impl Iterator<Item = u64> {
+        self.0.iter().map(|tensor| tensor.start)
+    }
+
+    pub(super) fn end(&self) -> u64 {
+        self.0.last().expect("a model has tensors").end
+    }
+
+    pub(super) fn has_start_in(&self, range: Range<u64>) -> bool {
+        let first = self.0.partition_point(|tensor| tensor.start < range.start);
+        self.0.get(first).is_some_and(|tensor| tensor.start < range.end)
+    }
+
     /// The bytes of the tensors of which a run has at least three quarters.
     pub(super) fn bytes_within(&self, run: &Range<u64>) -> u64 {
         let first = self.0.partition_point(|tensor| tensor.end <= run.start);
@@ -76,9 +89,8 @@ impl Tensors {
         if !is_slice {
             return None;
         }
-        let data_end = self.0.last()?.end;
         let slices = self.0.iter().map(|tensor| part.within(tensor));
-        Some(slices.map(|slice| (slice.start, slice.end.min(data_end))).collect())
+        Some(slices.map(|slice| (slice.start, slice.end.min(self.end()))).collect())
     }
 
     fn at(&self, offset: u64) -> Option<&Range<u64>> {
