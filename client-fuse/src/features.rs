@@ -77,6 +77,11 @@ pub(crate) fn drops_absent_names(release: &str) -> bool {
     !((6, 19)..(7, 2)).contains(&version)
 }
 
+/// Whether the kernel uses SELinux, or that is unknown. A container may lack `/sys/fs/selinux`.
+pub(crate) fn has_selinux() -> bool {
+    std::fs::read_to_string("/proc/filesystems").map_or(true, |known| known.contains("selinuxfs"))
+}
+
 /// What the kernel has offered in its `FUSE_INIT`.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct KernelOffer {

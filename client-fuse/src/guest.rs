@@ -54,6 +54,7 @@ impl GuestSession {
             squash: options.squash,
             staged: Vec::new(),
             drops_absent_names: true,
+            has_selinux: true,
             page_bytes: host_memory::page_bytes(),
         };
         let fs = Vfs::new(client, config, None);

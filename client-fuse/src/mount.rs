@@ -23,7 +23,7 @@ use tokio::sync::watch;
 use crate::adapter::Adapter;
 use crate::calling_process::ProcInspector;
 use crate::error::MountError;
-use crate::features::{Negotiation, allowed_features, drops_absent_names, stack_depth};
+use crate::features::{Negotiation, allowed_features, drops_absent_names, has_selinux, stack_depth};
 use crate::host_memory::{self, ReadAhead};
 use crate::mount_options::{MountOptions, Restriction, fuser_config};
 use crate::notifier::DeviceNotifier;
@@ -179,6 +179,7 @@ fn vfs_config(root: InodeId, staged: Vec<InodeId>, options: &MountOptions) -> Vf
         squash: options.squash,
         staged,
         drops_absent_names: drops_absent_names(&kernel_release()),
+        has_selinux: has_selinux(),
         page_bytes: host_memory::page_bytes(),
     }
 }

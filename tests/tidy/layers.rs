@@ -107,7 +107,7 @@ pub const LAYERS: &[Layer] = &[
         imports: "client metrics tasks types",
         floors: &[
             "fs",
-            "handles pando_attributes",
+            "handles listed_directories pando_attributes",
             "inodes interrupts kernel_cache page_cache",
             "calling_thread executing_files local_copies",
             "config directory_names limits lock_ledger open_reply",

@@ -51,6 +51,7 @@ impl Fixture {
             squash: None,
             staged: Vec::new(),
             drops_absent_names: true,
+            has_selinux: false,
             page_bytes: PAGE_BYTES,
         };
         configure(&mut config);

@@ -17,6 +17,8 @@ pub struct VfsConfig {
     pub staged: Vec<InodeId>,
     /// The kernel drops a cached absent name on request. If not, absent names are not cached.
     pub drops_absent_names: bool,
+    /// The kernel may use SELinux, and then must learn that a file has no label.
+    pub has_selinux: bool,
     /// The kernel's page size.
     pub page_bytes: usize,
 }

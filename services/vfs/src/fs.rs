@@ -26,6 +26,7 @@ use crate::handles::OpenDirectories;
 use crate::inodes::Inodes;
 use crate::interrupts::Interrupts;
 use crate::kernel_cache::{KernelCache, KernelNotifier};
+use crate::listed_directories::ListedDirectories;
 use crate::local_copies::LocalCopies;
 use crate::lock_ledger::LockLedger;
 use crate::page_cache::PageCache;
@@ -81,6 +82,7 @@ pub struct Vfs {
     threads: CallingThreads,
     inodes: Inodes,
     directories: OpenDirectories,
+    listed: ListedDirectories,
     directory_names: Arc<DirectoryNames>,
     snapshot_names: snapshot_access::SnapshotNames,
     kernel_cache: KernelCache,
@@ -118,6 +120,7 @@ impl Vfs {
             threads: CallingThreads::new(inspector),
             inodes: Inodes::new(config.root, state.clone()),
             directories: OpenDirectories::new(state.clone()),
+            listed: ListedDirectories::default(),
             directory_names: Arc::default(),
             snapshot_names: snapshot_access::SnapshotNames::default(),
             kernel_cache: KernelCache::new(state.clone()),
@@ -203,7 +206,15 @@ impl Vfs {
 
     /// Subtracts lookups that the kernel has forgotten.
     pub fn forget(&self, inode: InodeId, lookups: u64) {
+        if let Some(parent) = self.inodes.parent(inode) {
+            self.listed.forget(parent);
+        }
+        self.subtract_lookups(inode, lookups);
+    }
+
+    fn subtract_lookups(&self, inode: InodeId, lookups: u64) {
         if self.inodes.forget(inode, lookups) {
+            self.listed.forget(inode);
             self.client.hold(inode, false);
             if self.caches_directory_names() {
                 self.directory_names.remove(inode);

@@ -207,15 +207,8 @@ impl OpenDirectory {
         dots: [InodeId; 2],
         emit: &mut (impl FnMut(ListedEntry<'_>) -> bool + Send),
     ) -> Result<(), FsError> {
-        if offset == 0 {
-            self.page = Page::default();
-            self.marks.truncate(1);
-        }
-        for (at, name) in [(0, &b"."[..]), (1, b"..")] {
-            let (kind, inode) = (FileKind::Directory, dots[at as usize]);
-            if offset <= at && emit(ListedEntry { inode, kind, name, next: at + 1, attr: None, has_no_xattrs: false }) {
-                return Ok(());
-            }
+        if self.read_dots(offset, dots, emit) {
+            return Ok(());
         }
         let index = offset.max(DOTS) - DOTS;
         let result = self.seek(source, index, plus).await;
@@ -225,6 +218,23 @@ impl OpenDirectory {
         self.page.fresh_plus = false;
         // If a dot was emitted, this request succeeds, and the next request reports the error.
         if offset < DOTS { Ok(()) } else { result }
+    }
+
+    /// Like [`OpenDirectory::read`], but ends before the first name. Returns whether `emit` is full.
+    pub(crate) fn read_dots(
+        &mut self,
+        offset: u64,
+        dots: [InodeId; 2],
+        emit: &mut impl FnMut(ListedEntry<'_>) -> bool,
+    ) -> bool {
+        if offset == 0 {
+            self.page = Page::default();
+            self.marks.truncate(1);
+        }
+        [(0, &b"."[..]), (1, b"..")].into_iter().any(|(at, name)| {
+            let (kind, inode) = (FileKind::Directory, dots[at as usize]);
+            offset <= at && emit(ListedEntry { inode, kind, name, next: at + 1, attr: None, has_no_xattrs: false })
+        })
     }
 
     fn emit_page(&mut self, index: u64, plus: bool, emit: &mut impl FnMut(ListedEntry<'_>) -> bool) {

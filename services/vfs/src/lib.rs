@@ -19,6 +19,7 @@ mod inodes;
 mod interrupts;
 mod kernel_cache;
 mod limits;
+mod listed_directories;
 mod local_copies;
 mod lock_ledger;
 mod open_reply;

@@ -59,9 +59,12 @@ impl KernelRequest {
             Err(error) if error.errno == Errno::ENOENT => return Err(Errno::ESTALE.into()),
             opened => opened?,
         };
+        let parent = self.fs.inodes.parent(inode);
         if flags & libc::O_NOATIME == 0 {
-            job.as_ref().unwrap_or(&self.client).note_open(&opened, mode, self.fs.inodes.parent(inode));
+            job.as_ref().unwrap_or(&self.client).note_open(&opened, mode, parent);
         }
+        // The kernel drops a file's cached times at each read or write.
+        parent.into_iter().for_each(|parent| self.fs.listed.forget(parent));
         self.fs.executing_files.opened(opened.handle.0, inode, flags);
         if !mode.truncate && self.fs.inodes.differs(&opened.attr) {
             // The reply to an open has no attributes. An old size would hide bytes that another

@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use pando_client::permission::{CHANGE_NAMES, EXECUTE, READ};
 use pando_types::command::{Create, NewNode, RenameMode};
-use pando_types::{Errno, FileName, FsError, InodeId};
+use pando_types::{Errno, FileKind, FileName, FsError, InodeId};
 
 use super::squash::Need;
 use super::{EntryReply, KERNEL_ROOT, KernelRequest};
 use crate::handles::ListedEntry;
+use crate::kernel_cache::LEASE_TTL;
 
 /// The arguments of an operation that creates an inode.
 #[derive(Debug, Clone)]
@@ -226,8 +227,20 @@ impl KernelRequest {
         let mut listing = listing.lock().await;
         let directory = listing.inode;
         let parent = if offset < 2 { self.parent(directory).await? } else { directory };
+        if plus && offset == 0 {
+            if self.has_cached_entries(directory) {
+                listing.read_dots(offset, [directory, parent], &mut |entry| emit(entry, Duration::ZERO));
+                return Ok(());
+            }
+            self.fs.listed.begin(directory, handle, since);
+        }
+        let (mut is_end, mut is_cached) = (true, true);
         let mut counted = |entry: ListedEntry<'_>| {
-            let Some(attr) = entry.attr.filter(|_| plus) else { return emit(entry, Duration::ZERO) };
+            is_end = false;
+            let Some(attr) = entry.attr.filter(|_| plus) else {
+                is_cached &= plus;
+                return emit(entry, Duration::ZERO);
+            };
             let has_no_xattrs = entry.has_no_xattrs;
             if !self.accept_size(attr, since) {
                 // After this notification the kernel ignores the listed attributes and asks again.
@@ -236,15 +249,28 @@ impl KernelRequest {
             // Count the lookup before the kernel can see the entry. Undo it if the entry did not
             // fit.
             let reply = FileName::new(entry.name).map(|name| self.entry_reply(directory, &name, attr.clone(), since));
-            let full = emit(entry, reply.map_or(Duration::ZERO, |reply| reply.ttl()));
+            let ttl = reply.map_or(Duration::ZERO, |reply| reply.ttl());
+            is_cached &= ttl == LEASE_TTL || attr.kind == FileKind::Directory;
+            let full = emit(entry, ttl);
             if full {
-                self.fs.forget(attr.inode, 1);
+                self.fs.subtract_lookups(attr.inode, 1);
             } else if has_no_xattrs {
                 self.fs.inodes.note_no_xattrs(attr.inode, since);
             }
             full
         };
-        listing.read(&self.client, offset, plus, [directory, parent], &mut counted).await
+        listing.read(&self.client, offset, plus, [directory, parent], &mut counted).await?;
+        if !is_cached {
+            self.fs.listed.abandon(directory, handle);
+        } else if is_end {
+            self.fs.listed.end(directory, handle);
+        }
+        Ok(())
+    }
+
+    fn has_cached_entries(&self, directory: InodeId) -> bool {
+        let is_covered = |since| self.client.is_frozen(directory) || self.client.covers(directory, since).is_some();
+        self.fs.listed.cached_since(directory).is_some_and(is_covered)
     }
 
     async fn parent(&self, directory: InodeId) -> Result<InodeId, FsError> {

@@ -25,6 +25,7 @@ pub enum XattrReply {
 }
 
 const CAPABILITY: &[u8] = b"security.capability";
+const SELINUX_LABEL: &[u8] = b"security.selinux";
 const ACL_NAMES: [&[u8]; 2] = [b"system.posix_acl_access", b"system.posix_acl_default"];
 
 impl KernelRequest {
@@ -38,7 +39,13 @@ impl KernelRequest {
             return reply_for_buffer(String::from_iter(lines).into_bytes(), size);
         }
         self.require(Need::GetXattr(inode, name)).await?;
-        self.getxattr_or_last(inode, name, size).await
+        match self.getxattr_or_last(inode, name, size).await {
+            // `ls -l` then asks no further file for its label.
+            Err(error) if error.errno == Errno::ENODATA && name == SELINUX_LABEL && !self.fs.config.has_selinux => {
+                Err(Errno::EOPNOTSUPP.into())
+            }
+            result => result,
+        }
     }
 
     /// Reads a computed or stored attribute without permission checks.
