@@ -3,13 +3,15 @@
 //! A copy is *current* while its lease lasts. It is kept after that, because one request shows for
 //! many copies that they are unchanged. A copy in a snapshot needs no lease. This file has the
 //! table. Not here: answers (`copies/answer.rs`), what is fetched (`copies/plan.rs`), this client's
-//! own changes (`copies/changes.rs`), and requests (`meta/copies.rs`).
+//! own changes (`copies/changes.rs`), absent names (`copies/name_filters.rs`), and requests
+//! (`meta/copies.rs`).
 //!
 //! Invariants: a current copy is what the shard would answer. A full table takes no more, because
 //! a job that reads more than fits would only replace copies before their next use.
 
 pub(crate) mod answer;
 pub(crate) mod changes;
+mod name_filters;
 pub(crate) mod plan;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -22,6 +24,7 @@ use pando_types::{Attr, FileKind, FileName, Generation, InodeId, ShardId, Timest
 
 use crate::leases::Moment;
 use changes::{ChangeLog, ChangeMark};
+use name_filters::NameFilters;
 use plan::{Backoff, BatchWindow};
 
 /// About 100,000 files, or several environments with their small files.
@@ -81,6 +84,7 @@ pub(crate) struct CopyTable {
     /// The host's memory is short.
     is_suspended: bool,
     changes: ChangeLog,
+    filters: NameFilters,
     window: BatchWindow,
     fetching: HashMap<CopyKey, Weak<tokio::sync::Mutex<()>>>,
 }

@@ -31,6 +31,10 @@ pub(super) struct ChangeLog {
 }
 
 impl ChangeLog {
+    pub(super) fn is_running(&self, inode: InodeId) -> bool {
+        self.running.contains_key(&inode)
+    }
+
     /// Whether no change has touched a copy since its request was sent at `mark`.
     pub(super) fn leaves_current(&self, copy: &InodeCopy, mark: ChangeMark) -> bool {
         let is_unchanged =
@@ -77,6 +81,8 @@ impl<'a> OwnChange<'a> {
     pub(crate) fn begin(table: &'a Mutex<CopyTable>, command: &Command) -> OwnChange<'a> {
         let mut change = OwnChange { table, inodes: Vec::new() };
         change.add(changed_by(command));
+        // No filter begins while the change runs.
+        table.lock().filters.note_command(command, &change.inodes);
         if let Command::DeleteSnapshot { .. } | Command::DeleteSnapshotAtHome { .. } = command {
             table.lock().snapshots.clear();
         }
@@ -86,6 +92,7 @@ impl<'a> OwnChange<'a> {
     pub(crate) fn of_inode(table: &'a Mutex<CopyTable>, inode: InodeId) -> OwnChange<'a> {
         let mut change = OwnChange { table, inodes: Vec::new() };
         change.add(vec![inode]);
+        table.lock().filters.drop_filter(inode);
         change
     }
 

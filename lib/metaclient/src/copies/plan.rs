@@ -17,7 +17,7 @@ use super::{CopyContext, CopyKey, CopyTable, KnownInode};
 /// An inode that has changed within this time will probably change again.
 const QUIET_TIME: Duration = Duration::from_secs(2);
 /// One read pays for so many entries, which cost a server as much as a few requests.
-const ENTRIES_PER_READ: u64 = 128;
+pub(super) const ENTRIES_PER_READ: u64 = 128;
 /// So many entries come with the attributes of a directory that nobody has looked into yet.
 const UNASKED_ENTRIES_MAX: u64 = 32;
 /// A listing with attributes takes leases on at most so many subdirectories.

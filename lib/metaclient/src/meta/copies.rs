@@ -6,7 +6,10 @@
 use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
-use pando_types::request::{Answer, Content, InodeRead, Query, ReadContent, ReadCopies, Response, WantedCopy};
+use pando_types::limits::DIR_ENTRIES_PER_PAGE_MAX;
+use pando_types::request::{
+    Answer, Content, InodeRead, Lookup, Partial, Query, ReadContent, ReadCopies, ReadDir, Response, WantedCopy,
+};
 use pando_types::{Errno, ErrorKind, FeatureLevel, FsError, InodeId};
 
 use super::Meta;
@@ -83,7 +86,42 @@ impl Meta {
         {
             return Ok(answer);
         }
-        self.read_at_server(read).await
+        match &read.query {
+            Query::Lookup(Lookup { name, in_fragment: false }) if key.snapshot.is_none() && self.keeps_copies() => {
+                if self.with_copies(|table, context| table.is_absent(context, key.inode, name)) {
+                    return Err(FsError::user(Errno::ENOENT));
+                }
+                let answer = self.read_at_server(read).await;
+                if answer.as_ref().is_err_and(|error| error.errno == Errno::ENOENT) {
+                    self.count_absent_name(key.inode).await;
+                }
+                answer
+            }
+            _ => self.read_at_server(read).await,
+        }
+    }
+
+    async fn count_absent_name(&self, directory: InodeId) {
+        let fetched = Fetched { since: self.leases().now(), at: Instant::now() };
+        if self.with_copies(|table, context| table.begin_filter(context, directory, fetched)) {
+            // A filter that is left unfinished answers nothing, and ends with its lease.
+            let _ = (Box::pin(self.load_filter(directory, fetched)) as BoxFuture<'_, Result<(), FsError>>).await;
+        }
+    }
+
+    async fn load_filter(&self, directory: InodeId, fetched: Fetched) -> Result<(), FsError> {
+        let mut after = None;
+        loop {
+            let query = ReadDir { after, plus: false, limit: DIR_ENTRIES_PER_PAGE_MAX as u32 }.into();
+            let answer = self.read_at_server(InodeRead { inode: directory, snapshot: None, query }).await?;
+            let Response::Directory(Partial { own: page, fragments: None }) = answer else { return Ok(()) };
+            let names = page.entries.iter().map(|entry| &entry.name);
+            let wants_more = self.connection().copies.lock().extend_filter(directory, fetched, names, page.end);
+            after = page.entries.last().map(|entry| entry.name.clone());
+            if !wants_more || after.is_none() {
+                return Ok(());
+            }
+        }
     }
 
     /// Like [`Meta::read`], but asks a server in any case. The copies learn from the answer.
