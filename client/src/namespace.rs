@@ -577,11 +577,18 @@ impl Namespace {
 
     async fn send_commit(&self, commit: OutgoingCommit) -> Committed {
         let changes = self.changes();
-        let _running = changes.begin(commit.inodes().map(|inode| changes.inode(inode)).collect::<Vec<_>>());
-        match self.commit_through_delegation(commit).await {
-            Ok(committed) => committed,
-            Err(commit) => self.commit_at_shard(commit).await,
+        let appended = self.begin_append(&commit.commit);
+        let running = changes.begin(commit.inodes().map(|inode| changes.inode(inode)).collect::<Vec<_>>());
+        let results = match self.commit_through_delegation(commit).await {
+            Ok(committed) => committed?,
+            Err(commit) => self.commit_at_shard(commit).await?,
+        };
+        if let (Some(appended), [Ok(attr)]) = (appended, &results[..])
+            && let Some(mark) = running.end_alone(appended.mark)
+        {
+            self.end_append(appended, attr, mark);
         }
+        Ok(results)
     }
 
     /// Sends a commit directly to the shard, and caches the results in the files' delegations.

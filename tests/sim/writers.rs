@@ -24,6 +24,7 @@ mod publishing_races;
 mod races;
 mod ranks;
 mod registers;
+mod repeated_calls;
 mod rows;
 
 use std::sync::Arc;
@@ -50,7 +51,7 @@ fn scenario(name: &str) -> Scenario {
     match name {
         "outages" | "races" | "publishing_races" | "ordered" | "ranks" | "rendezvous" => outages,
         "row_requests" | "mapped_rows" | "silent_rank" | "own_bases" | "pinned_bases" => outages,
-        "late_delivery" | "late_pages" | "late_claim" => outages,
+        "late_delivery" | "late_pages" | "late_claim" | "repeated" => outages,
         "rows" => Scenario { faults: Fault::METADATA_OUTAGES.to_vec(), ..outages },
         "pauses" => Scenario { waits: true, forbids_async_close: true, ..outages },
         "day" => Scenario { faults: vec![Fault::DayOfSilence], rounds: 1, ..scenario("pauses") },
@@ -105,6 +106,7 @@ pub async fn run_scenario(name: &str, world: Arc<World>) {
         "first_write" => return cut_off::write_first_in_cuts(&job).await,
         "common_outages" => return common_outages::keep_the_order_of_calls(&job).await,
         "cut_off_files" => return cut_off::keep_files(&job).await,
+        "repeated" => return repeated_calls::run(&job).await,
         "ordered" => return ordered_calls::run_without_faults(&job).await,
         "ordered_with_faults" => {
             run_under_faults(&job, job.repeat(|| ordered_calls::write_in_turns(&job))).await;
@@ -255,6 +257,11 @@ fn good_file_is_replaced_only_by_a_whole_one_in_rare_orders_of_events() {
 #[test]
 fn calls_of_three_machines_on_one_file_take_effect_in_their_order() {
     run_seeds("writers/ordered", 6);
+}
+
+#[test]
+fn repeated_appends_and_renames_see_the_turns_of_other_machines() {
+    run_seeds("writers/repeated", 4);
 }
 
 #[test]

@@ -28,6 +28,7 @@ pub(crate) struct GrantMark {
 pub(super) struct SpareLease {
     pub(super) number: u64,
     pub(super) mark: GrantMark,
+    pub(super) is_shared: bool,
 }
 
 pub(crate) struct Grants {

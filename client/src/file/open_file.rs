@@ -14,6 +14,7 @@ use parking_lot::{Mutex, MutexGuard};
 use crate::cache::admission::Admission;
 use crate::cache::local::{ContentId, LocalCopy, PartialCopy};
 use crate::file::file_record::FileRecord;
+use crate::file::grants::SpareLease;
 use crate::file::losses::Losses;
 use crate::file::part_records::InheritedParts;
 use crate::file::pinned::PinnedSegments;
@@ -34,6 +35,8 @@ pub(crate) struct OpenFile {
     pub(crate) acquiring: tokio::sync::Mutex<Strides>,
     /// The requests for a write lease that have no answer yet.
     pub(crate) lease_requests: AtomicUsize,
+    /// The lease of an appender, which may outlast the close. Its recall must void it.
+    pub(super) append_lease: Mutex<Option<SpareLease>>,
     /// Set with the first mapped page, and held while the pins change.
     pub(crate) pinned: OnceLock<Arc<tokio::sync::Mutex<PinnedSegments>>>,
     /// The leader may not know those pins.
@@ -110,6 +113,7 @@ impl OpenFile {
             merging: tokio::sync::RwLock::default(),
             acquiring: tokio::sync::Mutex::default(),
             lease_requests: AtomicUsize::new(0),
+            append_lease: Mutex::default(),
             pinned: OnceLock::new(),
             has_lost_pins: AtomicBool::new(false),
             stores_checked: Mutex::default(),

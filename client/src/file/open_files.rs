@@ -293,6 +293,9 @@ impl Files {
         if !file.is_clean() {
             self.kernel_versions.remove(&inode);
         }
+        if handle.mode.append {
+            self.keep_append_lease(&file);
+        }
         self.leave(inode);
         if self.losses.unreported(inode).is_some() {
             Box::pin(self.report_before_error(inode, false)).await;

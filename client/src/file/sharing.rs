@@ -39,6 +39,7 @@ pub(super) struct OpeningPage {
     lease: Option<(WriteGrant, GrantMark)>,
     since: Moment,
     is_shared: bool,
+    is_append: bool,
 }
 
 /// Counts a request for a file's lease until it is dropped.
@@ -59,6 +60,13 @@ impl Drop for LeaseRequest<'_> {
 
 fn whole_file(number: u64) -> WriteGrant {
     WriteGrant { number, range: FileRange::ALL, is_shared: false, is_uninterrupted: true }
+}
+
+/// Call it before the file has the lease.
+fn note_append_lease(file: &OpenFile, grant: WriteGrant, mark: GrantMark) {
+    if grant.range == FileRange::ALL {
+        *file.append_lease.lock() = Some(SpareLease { number: grant.number, mark, is_shared: grant.is_shared });
+    }
 }
 
 impl Files {
@@ -130,8 +138,9 @@ impl Files {
         {
             // The leader has granted it without knowing of this client's changes.
             let spare = if takes_lease && !self.is_ahead(inode) { self.grants.take_spare(inode) } else { None };
-            let lease = spare.map(|spare| (whole_file(spare.number), spare.mark));
-            return Ok(OpeningPage { page, lease, since, is_shared: false });
+            let grant = |spare: SpareLease| WriteGrant { is_shared: spare.is_shared, ..whole_file(spare.number) };
+            let lease = spare.map(|spare| (grant(spare), spare.mark));
+            return Ok(OpeningPage { page, lease, since, is_shared: false, is_append: mode.append });
         }
         let intent = match mode {
             OpenMode { truncate: true, .. } => FileIntent::Write(FileRange::ALL),
@@ -150,7 +159,8 @@ impl Files {
         let SharedAnswer { access, since } = metadata.share(request).await?;
         let page = access.content.ok_or_else(|| FsError::bug("the answer to an open has no content map"))?;
         let lease = access.grant.filter(|grant| grant.is_uninterrupted).map(|grant| (grant, mark));
-        Ok(OpeningPage { page, lease, since, is_shared: mode.write && access.is_written_elsewhere })
+        let is_shared = mode.write && access.is_written_elsewhere;
+        Ok(OpeningPage { page, lease, since, is_shared, is_append: mode.append })
     }
 
     /// Call it after the page is in the file's state.
@@ -160,7 +170,24 @@ impl Files {
             file.with(FileState::mark_shared);
         }
         if let Some((grant, mark)) = opening.lease.filter(|_| file.query(|state| state.claim().is_none())) {
+            if opening.is_append {
+                note_append_lease(file, grant, mark);
+            }
             self.take_grant(file, grant, &opening.page.attr, mark);
+        }
+    }
+
+    /// Keeps the lease of an appender that closes its file, because `>>` often opens it again.
+    pub(super) fn keep_append_lease(&self, file: &OpenFile) {
+        let Some(spare) = *file.append_lease.lock() else { return };
+        let is_sole_writer = |state: &FileState| {
+            state.has_lease(FileRange::ALL)
+                && state.lease_origin() == Some(LeaseOrigin::Shard)
+                && state.last_grant() == spare.number
+                && state.is_shared() == spare.is_shared
+        };
+        if spare.mark.is_recent() && file.is_clean() && file.query(is_sole_writer) {
+            self.grants.keep_spares(&[file.inode], spare);
         }
     }
 
@@ -219,8 +246,11 @@ impl Files {
                 }
             }
             Ok(FileAccess { attr, grant: Some(grant), neighbours, .. }) => {
+                if is_append {
+                    note_append_lease(file, grant, mark);
+                }
                 self.take_grant(file, grant, &attr, mark);
-                self.grants.keep_spares(&neighbours, SpareLease { number: grant.number, mark });
+                self.grants.keep_spares(&neighbours, SpareLease { number: grant.number, mark, is_shared: false });
             }
             Ok(FileAccess { attr, .. }) if is_append => {
                 file.with(|state| {

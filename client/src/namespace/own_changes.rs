@@ -55,7 +55,18 @@ impl OwnChanges {
     /// The change lasts as long as the result lives.
     pub(crate) fn begin<K: AsRef<[ChangeKey]>>(&self, keys: K) -> RunningChange<'_, K> {
         keys.as_ref().iter().for_each(|key| _ = self.stripes[key.0].0.fetch_add(1, SeqCst));
-        RunningChange { changes: self, keys }
+        RunningChange { changes: self, keys: Some(keys) }
+    }
+
+    fn tick(&self) -> ChangeMark {
+        ChangeMark(self.clock.fetch_add(1, SeqCst) + 1)
+    }
+
+    fn end(&self, keys: &[ChangeKey], now: ChangeMark) {
+        for (running, ended) in keys.iter().map(|key| &self.stripes[key.0]) {
+            ended.fetch_max(now.0, SeqCst);
+            running.fetch_sub(1, SeqCst);
+        }
     }
 
     pub(crate) fn of_inode(&self, inode: InodeId) -> RunningChange<'_, [ChangeKey; 1]> {
@@ -69,15 +80,28 @@ impl OwnChanges {
 
 pub(crate) struct RunningChange<'a, K: AsRef<[ChangeKey]>> {
     changes: &'a OwnChanges,
-    keys: K,
+    /// `None` after its end.
+    keys: Option<K>,
+}
+
+impl<K: AsRef<[ChangeKey]>> RunningChange<'_, K> {
+    /// Ends the change. Returns the mark of its end, unless another change of its keys has run
+    /// since `since`.
+    pub(crate) fn end_alone(mut self, since: ChangeMark) -> Option<ChangeMark> {
+        let keys = self.keys.take().expect("a change ends once");
+        // First, so that a change that the check misses ends at a later mark.
+        let now = self.changes.tick();
+        let mut stripes = keys.as_ref().iter().map(|key| &self.changes.stripes[key.0]);
+        let is_alone = stripes.all(|(running, ended)| running.load(SeqCst) == 1 && ended.load(SeqCst) <= since.0);
+        self.changes.end(keys.as_ref(), now);
+        is_alone.then_some(now)
+    }
 }
 
 impl<K: AsRef<[ChangeKey]>> Drop for RunningChange<'_, K> {
     fn drop(&mut self) {
-        let now = self.changes.clock.fetch_add(1, SeqCst) + 1;
-        for (running, ended) in self.keys.as_ref().iter().map(|key| &self.changes.stripes[key.0]) {
-            ended.fetch_max(now, SeqCst);
-            running.fetch_sub(1, SeqCst);
+        if let Some(keys) = self.keys.take() {
+            self.changes.end(keys.as_ref(), self.changes.tick());
         }
     }
 }
@@ -97,5 +121,16 @@ mod tests {
         drop(running);
         assert!(!changes.is_unchanged(key, before) && !changes.is_unchanged(key, during));
         assert!(changes.is_unchanged(key, changes.mark()));
+    }
+
+    #[test]
+    fn change_is_alone_unless_another_runs_or_has_ended_meanwhile() {
+        let changes = OwnChanges::new();
+        let (key, before) = (changes.inode(InodeId(5)), changes.mark());
+        let [first, second] = [(); 2].map(|()| changes.of_inode(InodeId(5)));
+        assert_eq!((first.end_alone(before), second.end_alone(before)), (None, None));
+        let before = changes.mark();
+        let end = changes.of_inode(InodeId(5)).end_alone(before).unwrap();
+        assert!(changes.is_unchanged(key, end) && !changes.is_unchanged(key, before));
     }
 }

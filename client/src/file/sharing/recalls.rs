@@ -44,7 +44,9 @@ impl Files {
     }
 
     async fn act_on_recall(self: &Arc<Self>, recall: WriteRecall) -> ReturnWrites {
-        if !self.has_received_grant(recall).await {
+        // A close may have made a spare of an appender's lease, although the file is still open.
+        let may_be_spare = self.table.find(recall.inode).is_some_and(|file| file.append_lease.lock().is_some());
+        if !self.has_received_grant(recall).await || may_be_spare {
             self.grants.void(recall.inode);
         }
         let answer =

@@ -138,6 +138,17 @@ impl Namespace {
         self.holds(inode, cover).then_some(content)
     }
 
+    /// Removes the kept map of a file with one name. Returns it if it is current.
+    pub(super) fn take_kept_content(&self, inode: InodeId) -> Option<(Content, Validity)> {
+        let (content, cover) = self.lookahead().opens.contents.lock().remove(inode)?;
+        let Cover::Directory(validity) = cover else { return None };
+        self.is_valid(inode, validity).then_some((content, validity))
+    }
+
+    pub(super) fn keep_changed_content(&self, content: Content, validity: Validity) {
+        self.lookahead().opens.contents.lock().insert(content, Cover::Directory(validity));
+    }
+
     /// The answer has this client's earlier changes of the file. They matter only if it has moved.
     fn validity_from(&self, seen: Validity, start: RequestStart) -> Validity {
         if self.changes().is_unchanged(seen.name, seen.mark) { Validity { mark: start.mark, ..seen } } else { seen }
