@@ -52,7 +52,7 @@ pub const HELP: &str = "usage: ./dev bench [options]
   --only LIST   some of: engine,cluster,shared,data,snapshots,qos,memory,names,tar,fsync,stream (default: all),
                 or growth: rates and memory while one tree grows, a quarter of an hour or more
                 or engine-growth: the processor time of the engine alone in such a tree
-  --sizes LIST  the millions of files at which growth measures (default: 0.1,1,4,10)
+  --sizes LIST  the millions of files at which growth measures (default: 0.1,1,3,10)
   --on LIST     some of: pando,local,juicefs (default: all that are there)
   --peers       everyday work on all targets, as one table with its bounds; needs root, about 4 minutes. Then
                 --only takes names,tar,fsync,listing,stream,rm, and --on also
@@ -93,7 +93,7 @@ impl Options {
             plot: None,
             peers: false,
             also: Vec::new(),
-            sizes: sizes("0.1,1,4,10")?,
+            sizes: sizes("0.1,1,3,10")?,
         };
         while let Some(arg) = args.next() {
             let mut value = || args.next().with_context(|| format!("{arg} needs a value"));

@@ -11,9 +11,9 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 
 use crate::growth::peak_mib;
 use crate::load::{create, in_threads, sync_directories};
@@ -23,8 +23,12 @@ use crate::targets::{ServedMount, Target};
 
 const RATES: [&str; 4] = ["create", "list", "stat", "unlink"];
 const MEMORIES: [&str; 2] = ["server", "mount"];
-/// The share of its first rate that each load should keep.
+/// The share of its rate at the size before that each load should keep at the last size. A tree of
+/// the first size lies wholly in the server's memtable, so the step from there says little.
 const SHARE_MIN: f64 = 0.8;
+/// A server that uses less than a tenth of a core for this long has finished its compactions.
+const IDLE_TIME: Duration = Duration::from_secs(1);
+const IDLE_WAITS_MAX: usize = 600;
 pub const TASKS: usize = 8;
 /// The files in a directory, divided by the scale.
 pub const DIRECTORY_FILES: usize = 2500;
@@ -64,6 +68,11 @@ pub fn file_name(number: usize) -> String {
 
 fn file(directory: &Path, number: usize) -> PathBuf {
     directory.join(file_name(number))
+}
+
+fn cpu_time(process: u32) -> Result<Duration> {
+    let clock = nix::time::clock_getcpuclockid(nix::unistd::Pid::from_raw(process.cast_signed()))?;
+    Ok(clock.now()?.into())
 }
 
 /// Files a second, when tasks share the directories and each has `files` to work on.
@@ -113,6 +122,19 @@ impl<'a> GrowingTree<'a> {
         Ok([peak_mib(self.mount.server_pid())?, peak_mib(mount)?])
     }
 
+    /// So that no load pays for the one before it.
+    fn wait_for_compactions(&self) -> Result<()> {
+        for _ in 0..IDLE_WAITS_MAX {
+            ensure!(!self.interrupted.load(Ordering::Relaxed), "interrupted");
+            let before = cpu_time(self.mount.server_pid())?;
+            std::thread::sleep(IDLE_TIME);
+            if cpu_time(self.mount.server_pid())? - before < IDLE_TIME / 10 {
+                return Ok(());
+            }
+        }
+        bail!("the server does not become idle")
+    }
+
     /// The rates of [`RATES`] after the first.
     fn list_stat_and_unlink(&mut self, round: usize) -> Result<[f64; 3]> {
         let count = self.directory_files;
@@ -143,6 +165,7 @@ impl<'a> GrowingTree<'a> {
         let mut small_trees = Vec::new();
         let mut pairs: [Vec<RatePair>; 4] = Default::default();
         self.grow_to(files)?;
+        self.wait_for_compactions()?;
         // All creates come first, while the mount still has all that it remembers of the growth.
         for round in 0..options.repetitions {
             let large = self.grow_to((self.directories.len() + SAMPLED_DIRECTORIES) * self.directory_files)?;
@@ -150,6 +173,7 @@ impl<'a> GrowingTree<'a> {
             pairs[0].push(RatePair { small: tree.grow_to(small_files)?, large });
             small_trees.push(tree);
         }
+        self.wait_for_compactions()?;
         let small_mebibytes = small_trees[0].mebibytes()?;
         let mebibytes = self.mebibytes()?;
         for (round, mut tree) in small_trees.into_iter().enumerate() {
@@ -186,6 +210,7 @@ pub fn measure(results: &mut Results, options: &Options, work: &Path, interrupte
             fs::write(path, plot::svg(&points)).with_context(|| format!("cannot write {}", path.display()))?;
         }
     }
+    print!("{}", verdict(&points));
     for point in points {
         let files = point.files;
         for (name, rate) in RATES.iter().zip(point.rates) {
@@ -202,15 +227,19 @@ pub fn measure(results: &mut Results, options: &Options, work: &Path, interrupte
 fn table(points: &[GrowthPoint]) -> String {
     let titles = RATES.map(|name| format!("{name}/s")).into_iter().chain(MEMORIES.map(|name| format!("{name}, MiB")));
     let mut text = format!("| files | {} |\n|{}\n", titles.collect::<Vec<_>>().join(" | "), " ---: |".repeat(7));
-    let mut least = f64::MAX;
     for point in points {
         text += &format!("| {} |", point.files);
         for (rate, share) in point.rates.iter().zip(point.shares) {
             text += &format!(" {} ({share:.2}) |", show(*rate));
-            least = least.min(share);
         }
         text += &format!(" {:.0} | {:.0} |\n", point.mebibytes[0], point.mebibytes[1]);
     }
+    text
+}
+
+fn verdict(points: &[GrowthPoint]) -> String {
+    let [.., before, last] = points else { unreachable!("each size is paired with a small tree") };
+    let least = last.shares.iter().zip(before.shares).map(|(last, before)| last / before).fold(f64::MAX, f64::min);
     let verdict = if least >= SHARE_MIN { "reached" } else { "NOT REACHED" };
-    text + &format!("\nthe lowest share of a first rate is {least:.2}; at least {SHARE_MIN}: {verdict}\n")
+    format!("\nthe lowest share of a rate at {} files is {least:.2}; at least {SHARE_MIN}: {verdict}\n", before.files)
 }

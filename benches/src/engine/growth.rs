@@ -3,6 +3,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Result, bail};
 use pando_engine::Engine;
@@ -17,9 +18,11 @@ use crate::tree_growth::{DIRECTORY_FILES, STRIDE, TASKS, file_name};
 
 /// Creates are timed for the last million files, which is enough for several compactions.
 const TIMED_DIRECTORIES_MAX: usize = 400;
+const COMPACTION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 struct EngineTree {
     engine: Engine<RocksKv>,
+    kv: Arc<RocksKv>,
     session: SessionId,
     sequence: u64,
     directories: Vec<InodeId>,
@@ -33,10 +36,10 @@ pub fn measure(results: &mut Results, options: &Options, work: &Path) -> Result<
         let directories = files.div_ceil(DIRECTORY_FILES).max(TASKS);
         let timed = directories.min(TIMED_DIRECTORIES_MAX);
         tree.grow(directories - timed)?;
-        let create_us = cpu_us_each(timed * DIRECTORY_FILES, || tree.grow(timed))?;
+        let create_us = tree.cpu_us_each(timed * DIRECTORY_FILES, |tree| tree.grow(timed))?;
         results.add(&format!("engine: CPU of a create among {files}"), "us", PANDO, create_us);
         for _ in 0..options.repetitions.min(directories / TASKS) {
-            let unlink_us = cpu_us_each(TASKS * DIRECTORY_FILES, || tree.empty_some_directories())?;
+            let unlink_us = tree.cpu_us_each(TASKS * DIRECTORY_FILES, EngineTree::empty_some_directories)?;
             results.add(&format!("engine: CPU of an unlink among {files}"), "us", PANDO, unlink_us);
         }
     }
@@ -45,9 +48,25 @@ pub fn measure(results: &mut Results, options: &Options, work: &Path) -> Result<
 
 impl EngineTree {
     fn open(folder: &Path) -> Result<EngineTree> {
-        let mut engine = Engine::open(Arc::new(RocksKv::open(folder, CACHE_BYTES)?), ShardId(0))?;
+        let kv = Arc::new(RocksKv::open(folder, CACHE_BYTES)?);
+        let mut engine = Engine::open(kv.clone(), ShardId(0))?;
         let session = open_session(&mut engine)?;
-        Ok(EngineTree { engine, session, sequence: 0, directories: Vec::new() })
+        Ok(EngineTree { engine, kv, session, sequence: 0, directories: Vec::new() })
+    }
+
+    /// Counts the compactions that `work` causes, and none that earlier work has left.
+    fn cpu_us_each(&mut self, calls: usize, work: impl FnOnce(&mut EngineTree) -> Result<()>) -> Result<f64> {
+        self.wait_for_compactions();
+        let before = process_cpu_us();
+        work(self)?;
+        self.wait_for_compactions();
+        Ok((process_cpu_us() - before) / calls as f64)
+    }
+
+    fn wait_for_compactions(&self) {
+        while self.kv.is_compacting() {
+            std::thread::sleep(COMPACTION_POLL_INTERVAL);
+        }
     }
 
     fn grow(&mut self, directories: usize) -> Result<()> {
@@ -98,12 +117,6 @@ fn name(number: usize) -> FileName {
 
 fn create(parent: InodeId, number: usize, node: NewNode) -> Command {
     Command::Create(Create { parent, name: name(number), node, mode: 0o755, umask: 0, uid: 0, gid: 0 })
-}
-
-fn cpu_us_each(calls: usize, work: impl FnOnce() -> Result<()>) -> Result<f64> {
-    let before = process_cpu_us();
-    work()?;
-    Ok((process_cpu_us() - before) / calls as f64)
 }
 
 fn process_cpu_us() -> f64 {

@@ -87,6 +87,13 @@ impl RocksKv {
         error.into()
     }
 
+    /// Whether a flush or a compaction runs or is due.
+    pub fn is_compacting(&self) -> bool {
+        ["num-running-flushes", "mem-table-flush-pending", "num-running-compactions", "compaction-pending"]
+            .iter()
+            .any(|name| self.db.property_int_value(format!("rocksdb.{name}").as_str()).ok().flatten() > Some(0))
+    }
+
     /// Compacts everything, bottom level included; for benches and after mass deletions.
     pub fn compact(&self) {
         let mut options = CompactOptions::default();
