@@ -1,6 +1,7 @@
 """Measures Pando beside JuiceFS on a stand-in for S3. Needs root and 6 GiB of free memory.
 
 JuiceFS needs `redis-server`, and `juicefs` in JUICEFS, ~/.cache/pando/juicefs-venv or PATH.
+Run:ai's streamer needs a Python that has it, in STREAMER_PYTHON or ~/.cache/pando/streamer-venv.
 """
 
 import argparse
@@ -19,13 +20,15 @@ from harness.s3_emulator import FAR, S3_VARIABLES, SLOW_EVERY, Store, wait_quiet
 from harness.waiting import HarnessError
 
 from ..figures import FILE_VARIABLE, record
-from . import report
+from . import report, streamer
 from .floors import MIB, REQUEST_BYTES
 from .loads import CHECKPOINT, DEFAULT_BUFFER_BYTES, LOADS, SLOW_MOTION, UPLOADS
 from .report import Figure
 from .systems import JuiceFS, Pando, System
 
 SYSTEMS: dict[str, type[System]] = {"pando": Pando, "juicefs": JuiceFS}
+STREAMER = "streamer"
+CERTIFICATE_FILE = "store.pem"
 # Longer than the 5 s for which Pando's server collects small files before it uploads them.
 QUIET_SECONDS = 7
 # A run of both systems takes less than ten minutes.
@@ -53,7 +56,9 @@ def parse_arguments() -> argparse.Namespace:
         metavar="NAME",
         help="some of: %(choices)s",
     )
-    add("--systems", nargs="+", choices=SYSTEMS, help="default: all that are installed")
+    add(
+        "--systems", nargs="+", choices=[*SYSTEMS, STREAMER], help="default: all that are installed"
+    )
     folder = os.environ.get("TMPDIR", "/var/tmp")
     add("--dir", type=Path, default=folder, help="for metadata and caches (%(default)s)")
     add("--json", type=Path, metavar="FILE", help="write the rows")
@@ -77,7 +82,13 @@ def find_programs(wanted: list[str] | None) -> dict[str, str]:
         elif wanted:
             raise HarnessError("juicefs or redis-server is not installed; see --help")
         else:
-            print("juicefs or redis-server is not installed, so Pando runs alone", flush=True)
+            print("juicefs or redis-server is not installed, so JuiceFS is left out", flush=True)
+    if not wanted or STREAMER in wanted:
+        venv = f"{os.environ.get('PANDO_CACHE')}/streamer-venv/bin/python"
+        if python := shutil.which(os.environ.get("STREAMER_PYTHON") or venv):
+            programs[STREAMER] = python
+        elif wanted:
+            raise HarnessError("Run:ai's streamer is not installed; see --help")
     return programs
 
 
@@ -116,7 +127,9 @@ class SystemRun:
         self.figures[load] = []
         try:
             with ExitStack() as processes:
-                system = SYSTEMS[self.name]((self.folder / self.name).readlink(), folder, processes)
+                program = (self.folder / self.name).readlink()
+                certificate = self.folder / CERTIFICATE_FILE if load.endswith("-https") else None
+                system = SYSTEMS[self.name](program, folder, processes, certificate)
                 for step in LOADS[load](system):
                     if step is UPLOADS:
                         yield system.store
@@ -138,6 +151,15 @@ class SystemRun:
         return [figure for own in self.figures.values() for figure in own]
 
 
+def trust_new_certificate(path: Path) -> None:
+    """The file has the store's key too."""
+    key = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-keyout", "-")
+    name = ("-subj", "/CN=store", "-addext", "subjectAltName=IP:127.0.0.1")
+    use = ("-addext", "basicConstraints=CA:FALSE")
+    path.write_text(sandbox.tool("openssl", "req", "-x509", *key, *name, *use))
+    os.environ["SSL_CERT_FILE"] = str(path)
+
+
 def execute(args: argparse.Namespace) -> bool:
     sandbox.prepare(args.inside)
     # None of the caller's settings for AWS, git or proxies may reach the systems.
@@ -145,14 +167,19 @@ def execute(args: argparse.Namespace) -> bool:
         del os.environ[name]
     os.environ.update(S3_VARIABLES, HOME=str(args.inside))
     loads = [load for load in LOADS if load in args.only]
-    runs = [SystemRun(name, args.inside) for name in args.systems]
+    trust_new_certificate(args.inside / CERTIFICATE_FILE)
+    runs = [SystemRun(name, args.inside) for name in args.systems if name in SYSTEMS]
     figures = {SYSTEMS[run.name].name: run.measure(loads) for run in runs}
+    mounted = list(figures)
+    if STREAMER in args.systems and "pretrained" in loads:
+        python = (args.inside / STREAMER).readlink()
+        figures[streamer.NAME] = streamer.measure(python, args.inside / "plain-objects")
     rows = report.merge(figures)
     print(report.table(rows, list(figures)), LEGEND, sep="\n\n")
     if args.json:
         args.json.write_text(report.as_json(rows))
     if args.plot:
-        args.plot.write_text(report.plot(rows, list(figures)))
+        args.plot.write_text(report.plot(rows, mounted))
     return not any(run.has_failed for run in runs)
 
 

@@ -14,7 +14,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from harness.s3_emulator import FAR, NEAR, SLOW_EVERY, Distance
+from harness.s3_emulator import BUSY_EVERY, FAR, NEAR, SLOW_EVERY, Distance
 from harness.sandbox import tool
 
 from . import floors
@@ -38,6 +38,8 @@ LINE_BYTES = 200
 
 CHECKPOINT = Checkpoint("step-1", ranks=4, size=GIB)
 MODEL = ShardedModel(layers=11, shards=4)
+MODEL_ROW = f"from_pretrained, {MODEL.size // MIB} MiB in {MODEL.shards} shards"
+LARGE_MODEL = ShardedModel(layers=94, shards=8)
 MAPPED_DATASET = MappedDataset(batches=64)
 # From 5 to 200 KB, evenly on a logarithmic scale, and in a mixed order.
 SOURCES = [SmallFile(n, round(5000 * 40 ** (n * 77 % 200 / 199))) for n in range(200)]
@@ -241,11 +243,14 @@ def checkpoint(note: str, distance: Distance, slowdown: int, system: System) -> 
     yield rate("load it", _load(system, distance), floor)
 
 
+def _slow_distance() -> Distance:
+    times = (FAR.get_seconds, FAR.put_seconds, FAR.byte_seconds)
+    return Distance(*(seconds * SLOW_MOTION for seconds in times), tail_seconds=0)
+
+
 def slow_motion(system: System) -> Steps:
     """Takes the CPU out of the rates, because a few cores cannot reach what the store allows."""
-    times = (FAR.get_seconds, FAR.put_seconds, FAR.byte_seconds)
-    distance = Distance(*(seconds * SLOW_MOTION for seconds in times), tail_seconds=0)
-    return checkpoint(", slow motion", distance, SLOW_MOTION, system)
+    return checkpoint(", slow motion", _slow_distance(), SLOW_MOTION, system)
 
 
 def no_latency(system: System) -> Steps:
@@ -273,6 +278,18 @@ def stalls(system: System) -> Steps:
     yield Figure(
         row, "% more GETs", 100 * (stalled.store.gets / calm.store.gets - 1), 100 / SLOW_EVERY
     )
+
+
+def busy(system: System) -> Steps:
+    """In slow motion, where the number of concurrent requests decides."""
+    calm = _slow_distance()
+    seconds = []
+    for number, distance in enumerate((calm, replace(calm, is_busy=True))):
+        with system.mounted(buffer_mib=LARGE_BUFFER_MIB) as root, system.measured(distance) as cost:
+            replace(CHECKPOINT, name=f"step-{number}").save(root)
+        seconds.append(cost.seconds)
+    row = f"save a checkpoint, one request in {BUSY_EVERY:,} gets 503"
+    yield Figure(row, "times as long", seconds[1] / seconds[0], 1)
 
 
 def faults(system: System) -> Steps:
@@ -309,8 +326,21 @@ def _mapped_read(system: System, row: str, size: int, read: Callable[[Path], Non
 def pretrained(system: System) -> Steps:
     with system.mounted() as root:
         MODEL.save(root)
-    row = f"from_pretrained, {MODEL.size // MIB} MiB in {MODEL.shards} shards"
-    yield from _mapped_read(system, row, MODEL.size, MODEL.load)
+    yield from _mapped_read(system, MODEL_ROW, MODEL.size, MODEL.load)
+
+
+def large_model(system: System) -> Steps:
+    """Four times the buffers."""
+    buffer_mib = DEFAULT_BUFFER_BYTES // MIB
+    with system.mounted() as root:
+        LARGE_MODEL.save(root)
+    with system.mounted(buffer_mib, cache_mib=0) as root, system.measured() as cost:
+        LARGE_MODEL.load(root)
+    row = f"from_pretrained, {LARGE_MODEL.size // MIB} MiB through {buffer_mib} MiB of buffers"
+    floor = floors.read_seconds(FAR, LARGE_MODEL.size, DEFAULT_BUFFER_BYTES)
+    yield Figure(row, "ms", cost.seconds * 1000, floor * 1000)
+    yield Figure(row, "round trips", cost.store.round_trips)
+    yield Figure(row, "bytes fetched a byte", cost.store.fetched_bytes / LARGE_MODEL.size, 1)
 
 
 def mapped_dataset(system: System) -> Steps:
@@ -321,13 +351,13 @@ def mapped_dataset(system: System) -> Steps:
     yield from _mapped_read(system, row, MAPPED_DATASET.size, read)
 
 
-def cpu(system: System) -> Steps:
+def cpu(suffix: str, system: System) -> Steps:
     """Without a cache on the disk, so that both systems do the same work."""
     for row, work in ("write 1 GiB", CHECKPOINT.save), ("read it cold", CHECKPOINT.load):
         with system.mounted(cache_mib=0) as root, system.measured() as cost:
             work(root)
-        yield Figure(row, "CPU seconds a GiB", cost.cpu_seconds * GIB / CHECKPOINT.size)
-        yield Figure(row, "requests", cost.store.gets + cost.store.puts)
+        yield Figure(row + suffix, "CPU seconds a GiB", cost.cpu_seconds * GIB / CHECKPOINT.size)
+        yield Figure(row + suffix, "requests", cost.store.gets + cost.store.puts)
 
 
 # In the order of the run. The timed writes of small files come before the datasets are written,
@@ -336,9 +366,12 @@ LOADS: dict[str, Callable[[System], Steps]] = {
     "checkpoint": partial(checkpoint, "", FAR, 1),
     "slow-motion": slow_motion,
     "stalls": stalls,
-    "cpu": cpu,
+    "busy": busy,
+    "cpu": partial(cpu, ""),
+    "cpu-https": partial(cpu, ", HTTPS"),
     "faults": faults,
     "pretrained": pretrained,
+    "large-model": large_model,
     "mapped-dataset": mapped_dataset,
     "tar": tar,
     "cp": cp,

@@ -26,6 +26,7 @@ INDEX_FILE = "model.safetensors.index.json"
 ROW_BYTES = 4096
 BATCH_ROWS = 1000
 BATCH_HEADER_BYTES = 256
+ARROW_CONTINUATION = b"\xff" * 4
 BATCH_BYTES = BATCH_HEADER_BYTES + BATCH_ROWS * ROW_BYTES
 # Depending on the processor, `memcpy` reads forwards or backwards. Short copies give the same
 # order of page faults on each machine.
@@ -154,7 +155,9 @@ class MappedDataset:
         return folder / "data-00000-of-00001.arrow"
 
     def _header(self, batch: int) -> memoryview:
-        return content(-1 - batch, BATCH_HEADER_BYTES)
+        length = BATCH_HEADER_BYTES - len(ARROW_CONTINUATION) - 4
+        prefix = ARROW_CONTINUATION + length.to_bytes(4, "little")
+        return memoryview(prefix + content(-1 - batch, length))
 
     def save(self, folder: Path) -> None:
         with self.path(folder).open("wb", buffering=MIB) as out:

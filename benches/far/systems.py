@@ -36,15 +36,19 @@ class System(ABC):
 
     name: str
 
-    def __init__(self, program: Path, folder: Path, processes: ExitStack) -> None:
+    def __init__(
+        self, program: Path, folder: Path, processes: ExitStack, certificate: Path | None = None
+    ) -> None:
+        """With a certificate, which `SSL_CERT_FILE` must name, the store is reached by HTTPS."""
         self.program = program
         self.folder = folder
         self._processes = processes
         self._numbers = itertools.count(1)
         self._mount_pid = 0
-        stand_in = self._process("store", *Store.COMMAND)
+        stand_in = self._process("store", *Store.COMMAND, *filter(None, [certificate]))
         stand_in.start()
         self.store = Store(stand_in.ready["port"])
+        self.endpoint = self.store.url.replace("http", "https") if certificate else self.store.url
         self.address = self._start_server()
 
     def _process(self, name: str, *command: object) -> Process:
@@ -104,7 +108,7 @@ class Pando(System):
     def _start_server(self) -> str:
         data = str(self.folder / "node")
         config = write_config(self.folder / "server.toml", data=data, listen="127.0.0.1:0")
-        store = ("--object-store", "s3://bench", "--s3-endpoint", self.store.url)
+        store = ("--object-store", "s3://bench", "--s3-endpoint", self.endpoint)
         server = self._process(
             "server", self.program, "server", "--config", config, *store, "--json"
         )
@@ -144,7 +148,7 @@ class JuiceFS(System):
         self._process("redis", "redis-server", *place, *durable).launch()
         wait_until("the start of Redis", lambda: _listens(port))
         address = f"redis://127.0.0.1:{port}/1"
-        store = ("--storage", "s3", "--bucket", f"{self.store.url}/bench")
+        store = ("--storage", "s3", "--bucket", f"{self.endpoint}/bench")
         tool(self.program, "--no-agent", "format", *store, "--trash-days=0", address, "bench")
         return address
 

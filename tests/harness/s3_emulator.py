@@ -1,12 +1,14 @@
 """A stand-in for one bucket of S3 on loopback, which delays and counts its requests.
 
-It keeps the objects in memory, in a process of its own. It has no TLS, signatures, multipart
-uploads or limit on the total rate. `POST /` returns the counters; a body sets a new `Distance`
-and clears them.
+It keeps the objects in memory, in a process of its own. It has no signatures, multipart uploads or
+limit on the total rate. `POST /` returns the counters; a body sets a new `Distance` and clears
+them. Given a file with a key and a certificate, it also speaks HTTPS on the same port.
 """
 
 import json
 import random
+import socket
+import ssl
 import sys
 import threading
 import time
@@ -27,6 +29,8 @@ STEP_BYTES = 1 << 20
 # The first slow request comes early, so that a short load has one too.
 FIRST_SLOW_REQUEST = 20
 SLOW_EVERY = 100
+BUSY_EVERY = 1000
+TLS_HANDSHAKE = b"\x16"
 # In the sandbox nothing listens here.
 NO_SERVICE = "http://127.0.0.1:1"
 S3_VARIABLES = {
@@ -53,6 +57,8 @@ class Distance:
     # Each GET and PUT fails, or each that is signed with this key.
     is_down: bool = False
     expired_key: str = ""
+    # One request in `BUSY_EVERY` gets 503 Slow Down.
+    is_busy: bool = False
 
 
 FAR = Distance()
@@ -86,6 +92,13 @@ class Meter:
             self.distance = distance
             self._counters = StoreCounters()
             self._random = random.Random(1)
+            self._arrivals = 0
+
+    def is_too_busy(self) -> bool:
+        """Call it once for each request."""
+        with self._lock:
+            self._arrivals += 1
+            return self.distance.is_busy and self._arrivals % BUSY_EVERY == FIRST_SLOW_REQUEST
 
     def counters(self) -> StoreCounters:
         with self._lock:
@@ -136,8 +149,12 @@ class StoreServer(ThreadingHTTPServer):
     # A mount opens hundreds of connections at once.
     request_queue_size = 4096
 
-    def __init__(self) -> None:
+    def __init__(self, certificate: str | None = None) -> None:
         super().__init__(("127.0.0.1", 0), StoreConnection)
+        self.tls = None
+        if certificate:
+            self.tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+            self.tls.load_cert_chain(certificate)
         self.meter = Meter()
         self.objects: dict[str, bytes] = {}
         # The time of every object.
@@ -172,9 +189,16 @@ class StoreConnection(BaseHTTPRequestHandler):
         """Empty for the bucket itself."""
         return unquote(urlsplit(self.path).path).lstrip("/").partition("/")[2]
 
+    def setup(self) -> None:
+        if self.server.tls and self.request.recv(1, socket.MSG_PEEK) == TLS_HANDSHAKE:
+            self.request = self.server.tls.wrap_socket(
+                self.request, server_side=True, do_handshake_on_connect=False
+            )
+        super().setup()
+
     def handle(self) -> None:
         # A client that has asked twice drops the slower connection.
-        with suppress(ConnectionError):
+        with suppress(ConnectionError, ssl.SSLError):
             super().handle()
 
     def send_head(self, status: int, size: int, content_range: str = "") -> None:
@@ -198,11 +222,14 @@ class StoreConnection(BaseHTTPRequestHandler):
         """Answers with an error if the store has a fault."""
         distance = self.server.meter.distance
         is_expired = f"Credential={distance.expired_key}/" in self.headers.get("Authorization", "")
-        if not distance.is_down and not is_expired:
+        is_busy = self.server.meter.is_too_busy()
+        if not distance.is_down and not is_expired and not is_busy:
             return False
         self.rfile.read(int(self.headers.get("Content-Length", 0)))
         if is_expired:
             self.answer(400, b"<Error><Code>ExpiredToken</Code></Error>")
+        elif is_busy:
+            self.answer(503, b"<Error><Code>SlowDown</Code></Error>")
         else:
             self.answer(500)
         return True
@@ -301,6 +328,6 @@ def wait_quiet(stores: list[Store], seconds: float) -> None:
 
 
 if __name__ == "__main__":
-    with StoreServer() as server:
+    with StoreServer(*sys.argv[1:]) as server:
         print(json.dumps({"port": server.server_port}), flush=True)
         server.serve_forever()
