@@ -146,6 +146,20 @@ fn touches_make_a_small_model_whole_and_plan_only_themselves_in_a_large_one() {
 }
 
 #[test]
+fn touches_with_a_request_on_each_side_are_recognized_in_any_order() {
+    for is_reversed in [[false; 3], [false, true, false], [true; 3]] {
+        let (mut reader, tensors) = Reader::of_model(&[32; 16]);
+        for (tensor, is_reversed) in tensors[1..].iter().zip(is_reversed) {
+            let page = tensor.start - tensor.start % (4 * KIB);
+            for start in if is_reversed { [page, page - MIB] } else { [page - MIB, page] } {
+                reader.read(start..start + MIB);
+            }
+        }
+        assert_eq!((reader.plan.progress.scope, reader.plan.pending_bytes()), (PlanScope::Touches, 12 * 2 * MIB));
+    }
+}
+
+#[test]
 fn evicted_bytes_are_planned_again() {
     let mut reader = Reader::new(200 * MIB);
     reader.plan.expect_whole();

@@ -6,6 +6,7 @@ use std::ops::Range;
 use pando_types::RangeSet;
 
 use super::tensors::Tensors;
+use crate::file::read::prefetch::KERNEL_READ_BYTES;
 
 /// The kernel's pages are at least this large. With larger ones no touch is recognized.
 const PAGE_BYTES: u64 = 4096;
@@ -18,25 +19,33 @@ pub(super) struct Touches {
     count: u32,
     /// The kernel reads this much on each side of a fault.
     margin: u64,
+    is_continued: bool,
 }
 
 impl Touches {
     /// Records a read. Returns what the kernel will read for all touches, once they are certain.
     pub(super) fn read(&mut self, tensors: &Tensors, read: &Range<u64>) -> Option<RangeSet> {
-        // The pages before a fault may be cached, so only the first read shows the margin.
-        let margin = self.margin.max((read.end - read.start) / 2);
-        let fault = read.end.saturating_sub(margin);
-        if !tensors.has_start_in(fault..fault + PAGE_BYTES) {
-            *self = Touches::default();
-            return None;
+        let starts_tensor = |page: u64| tensors.has_start_in(page..page + PAGE_BYTES);
+        let length = read.end - read.start;
+        // The pages before a fault may be cached, so only the first read shows the margin. After
+        // `POSIX_FADV_SEQUENTIAL` it is doubled, and each side of the fault takes a request.
+        let margins = [Some(self.margin.max(length / 2)), (length == KERNEL_READ_BYTES).then_some(length)];
+        let margin = margins.into_iter().flatten().find(|margin| starts_tensor(read.end.saturating_sub(*margin)));
+        self.is_continued = self.count > 0;
+        match margin {
+            Some(margin) => {
+                self.count += 1;
+                self.margin = margin;
+            }
+            None if starts_tensor(read.end) => return None,
+            None => *self = Touches::default(),
         }
-        *self = Touches { count: self.count + 1, margin };
         (self.count == TOUCHES_MIN).then(|| self.all_reads(tensors))
     }
 
-    /// Whether the last two reads were touches.
+    /// Whether the last read was for a touch, and so was the one before it.
     pub(super) fn is_continued(&self) -> bool {
-        self.count >= 2
+        self.is_continued
     }
 
     fn all_reads(&self, tensors: &Tensors) -> RangeSet {
