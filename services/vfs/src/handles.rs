@@ -2,12 +2,13 @@
 //!
 //! Offsets count the entries of one listing: 1 is after `.`, 2 after `..`, 3 after the first name.
 //! Each page begins after the last name of the previous page, so a name that exists during the
-//! whole listing appears exactly once. A `seekdir` within the current page is exact. Further back,
-//! entries are read and counted again from the nearest mark. Offset 0 (`rewinddir`) starts a new
-//! listing.
+//! whole listing appears exactly once. A `seekdir` within the current page or the first names is
+//! exact. Elsewhere, entries are read and counted again from the nearest mark. Offset 0
+//! (`rewinddir`) starts a new listing.
 //!
 //! Invariants:
-//! - A handle holds at most one page and [`MARKS_MAX`] names, and one more page after a take-over.
+//! - A handle holds at most one page, [`FIRST_NAMES_MAX`] names and [`MARKS_MAX`] marks, and one
+//!   more page after a take-over.
 //! - Listed attributes are never older than the request.
 
 use std::sync::Arc;
@@ -25,6 +26,8 @@ use tokio::sync::Mutex;
 /// The most page beginnings that a handle remembers: enough for a million names. At the limit,
 /// every second mark is dropped.
 const MARKS_MAX: usize = 1024;
+/// The names that a handle keeps for `seekdir`. They usually take half a MiB.
+const FIRST_NAMES_MAX: usize = 8192;
 /// The size of the first page with attributes. It fills the 32 KiB that glibc reads at once.
 const PLUS_ENTRIES_FIRST: usize = 192;
 /// Offset of the first name.
@@ -127,6 +130,8 @@ impl OpenDirectories {
 pub(crate) struct OpenDirectory {
     pub(crate) inode: InodeId,
     page: Page,
+    /// As they were first listed.
+    first_names: Vec<FileName>,
     marks: Vec<Mark>,
     plus_entries: usize,
     handle: u64,
@@ -176,6 +181,7 @@ impl OpenDirectory {
         OpenDirectory {
             inode,
             page: Page::default(),
+            first_names: Vec::new(),
             marks: vec![Mark::default()],
             plus_entries: PLUS_ENTRIES_FIRST,
             handle: 0,
@@ -229,6 +235,7 @@ impl OpenDirectory {
     ) -> bool {
         if offset == 0 {
             self.page = Page::default();
+            self.first_names.clear();
             self.marks.truncate(1);
         }
         [(0, &b"."[..]), (1, b"..")].into_iter().any(|(at, name)| {
@@ -250,6 +257,9 @@ impl OpenDirectory {
                 break;
             }
             count += 1;
+            if self.first_names.len() < FIRST_NAMES_MAX && self.first_names.len() as u64 == next - 1 - DOTS {
+                self.first_names.push(entry.name.clone());
+            }
         }
         self.save(index, count);
         for entry in &mut self.page.entries {
@@ -309,6 +319,9 @@ impl OpenDirectory {
     }
 
     fn nearest_mark(&self, index: u64) -> Mark {
+        if let Some(name) = index.checked_sub(1).and_then(|before| self.first_names.get(before as usize)) {
+            return Mark { index, after: Some(name.clone()) };
+        }
         let at = self.marks.partition_point(|m| m.index <= index);
         at.checked_sub(1).and_then(|at| self.marks.get(at)).cloned().unwrap_or_default()
     }

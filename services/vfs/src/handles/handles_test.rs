@@ -166,6 +166,19 @@ async fn seekdir_continues_after_the_entry_with_that_offset() {
 }
 
 #[tokio::test]
+async fn seekdir_into_an_earlier_page_is_exact_after_a_change() {
+    for plus in [false, true] {
+        let directory = filled(3000);
+        let mut reader = Reader::new(100, plus);
+        let entries = reader.step(&directory).await;
+        reader.rest(&directory).await;
+        directory.remove_file(&name(3));
+        reader.offset = entries[20].1;
+        assert_eq!(reader.step(&directory).await[0].0, entries[21].0);
+    }
+}
+
+#[tokio::test]
 async fn rewinddir_shows_the_current_names() {
     let directory = filled(3);
     let mut reader = Reader::new(100, false);
