@@ -53,8 +53,8 @@ pub(crate) struct Budget {
     pub(crate) pressure: Notify,
 }
 
-/// A waiter raises `length` before it looks for memory, and a release looks at `length` after it has
-/// freed memory. So one of them sees the other.
+/// A waiter raises `length` before it looks for memory, and a release looks at `length` after it
+/// has freed memory. So one of them sees the other.
 #[derive(Default)]
 struct WaitQueue {
     waiters: Mutex<VecDeque<Waiter>>,

@@ -1,6 +1,6 @@
 //! Reads a socket in large pieces below rustls, which asks for one record of 16 KiB at a time.
 //!
-//! Invariant: a connection has a buffer only while that has unread bytes, so idle ones cost nothing.
+//! Invariant: a connection has a buffer only while that has unread bytes, so idle ones have none.
 
 use std::cell::Cell;
 use std::io::{self, IoSlice};

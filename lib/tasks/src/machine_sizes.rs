@@ -51,7 +51,7 @@ impl MachineLimits {
         self.cores.saturating_mul(16).min(by_descriptors).clamp(512, 2048)
     }
 
-    /// How many times as many transfers as on a small machine a directory gets. Each takes a thread.
+    /// Multiplies the concurrent transfers to a directory. Each of them takes a thread.
     pub fn directory_transfer_factor(self) -> u32 {
         (self.cores / 16).clamp(1, 8) as u32
     }

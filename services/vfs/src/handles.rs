@@ -226,7 +226,7 @@ impl OpenDirectory {
         if offset < DOTS { Ok(()) } else { result }
     }
 
-    /// Like [`OpenDirectory::read`], but ends before the first name. Returns whether `emit` is full.
+    /// Like [`OpenDirectory::read`], but without the names. Returns whether `emit` is full.
     pub(crate) fn read_dots(
         &mut self,
         offset: u64,
