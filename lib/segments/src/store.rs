@@ -64,11 +64,13 @@ use self::objects::Objects;
 use self::reader::{RangeEnd, Reader};
 pub use self::retry::StoreRetryPolicy;
 use crate::error::SegmentError;
-use crate::faults::StoreFaults;
+use crate::faults::{StoreFaults, StoreOperation};
 use crate::format::{self, SegmentOwner};
 
 /// Overrides [`Store::is_far`] with `far` or `near`.
 const DISTANCE_VARIABLE: &str = "PANDO_STORE_DISTANCE";
+/// Begins the name of the object that [`Store::check`] writes and deletes.
+const PROBE_PREFIX: &str = "probe-";
 
 /// Where a cluster's segments are. Credentials are never part of it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -191,7 +193,7 @@ impl Store {
     pub async fn check(&self) -> Result<(), SegmentError> {
         let objects = self.objects().interactive();
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
-        let probe = self.cluster.clone().join(format!("probe-{:x}-{now:x}", std::process::id()));
+        let probe = self.cluster.clone().join(format!("{PROBE_PREFIX}{:x}-{now:x}", std::process::id()));
         let content = Bytes::from_static(b"written by a check of pando; may be deleted");
         // List first, because some servers create a missing bucket on a write. The prefix is new,
         // so a versioned bucket has no delete markers to skip.
@@ -316,6 +318,22 @@ impl Store {
         swept.map_err(|e| classify::classify_io(&e, &objects.name))
     }
 
+    /// Removes the probes of interrupted checks that are older than `older_than`.
+    pub async fn sweep_probes(&self, older_than: Duration) -> Result<(), SegmentError> {
+        let objects = self.objects();
+        let list = |_, _| async {
+            objects.store.list_with_delimiter(Some(&self.cluster)).await.map_err(|error| objects.classify(&error))
+        };
+        let listed = objects.call(StoreOperation::List, 0, list).await.map_err(|failure| objects.to_error(failure))?;
+        for meta in listed.objects {
+            let is_probe = meta.location.filename().is_some_and(|name| name.starts_with(PROBE_PREFIX));
+            if is_probe && age_of(&meta, SystemTime::now()) >= older_than {
+                objects.delete(&meta.location).await.map_err(|failure| objects.to_error(failure))?;
+            }
+        }
+        Ok(())
+    }
+
     /// The total and free bytes of a directory's file system, or `None` for a bucket. May block.
     pub fn space(&self) -> Option<(u64, u64)> {
         local::space(self.objects().directory.as_deref()?)
@@ -349,8 +367,12 @@ fn listed(meta: &ObjectMeta, depth: usize, now: SystemTime) -> Option<Listed> {
     if parts.next().is_some() || hash.as_ref() != format!("{:02x}", name_hash(id)) || name.as_ref() != id.to_string() {
         return None;
     }
+    Some((id, meta.size, age_of(meta, now)))
+}
+
+fn age_of(meta: &ObjectMeta, now: SystemTime) -> Duration {
     let stored = UNIX_EPOCH + Duration::from_millis(meta.last_modified.timestamp_millis().max(0) as u64);
-    Some((id, meta.size, now.duration_since(stored).unwrap_or_default()))
+    now.duration_since(stored).unwrap_or_default()
 }
 
 /// Chooses one of 256 folders, uniformly even for consecutive ids (the finalizer of splitmix64).

@@ -77,6 +77,9 @@ impl Collector {
         if self.leader.replica.shard == ShardId(0) && self.released().is_some() {
             self.delete_unused(self.store.opened()?.list().map_ok(|(id, ..)| id), pace, &mut count).await?;
             self.delete_unfinished().await?;
+            if self.leader.replica.clock.is_wall_right() {
+                self.store.opened()?.sweep_probes(UNFINISHED_AGE).await?;
+            }
         }
         Ok(count)
     }

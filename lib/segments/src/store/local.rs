@@ -125,8 +125,8 @@ pub(super) fn space(root: &Path) -> Option<(u64, u64)> {
 pub(super) fn sweep_unfinished(folder: &Path, older_than: Duration) -> io::Result<u64> {
     let now = SystemTime::now();
     let mut swept = 0;
-    for hash in 0..=u8::MAX {
-        let Some(entries) = if_exists(fs::read_dir(folder.join(format!("{hash:02x}"))))? else { continue };
+    for folder in (0..=u8::MAX).map(|hash| folder.join(format!("{hash:02x}"))).chain([folder.to_owned()]) {
+        let Some(entries) = if_exists(fs::read_dir(folder))? else { continue };
         for entry in entries {
             let path = entry?.path();
             if is_unfinished(&path)

@@ -291,6 +291,19 @@ async fn listing_skips_objects_that_are_not_segments() {
 }
 
 #[tokio::test]
+async fn sweeps_remove_the_old_probes_of_interrupted_checks() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, _) = open(dir.path()).await;
+    let paths = ["probe-1-2", "probe-1-3#1", "OWNER-1"].map(|name| dir.path().join("c1").join(name));
+    paths.iter().for_each(|path| std::fs::write(path, "x").unwrap());
+    for (age, remain) in [(Duration::from_secs(3600), [true; 3]), (Duration::ZERO, [false, false, true])] {
+        store.sweep_unfinished(age).await.unwrap();
+        store.sweep_probes(age).await.unwrap();
+        assert_eq!(paths.each_ref().map(|path| path.exists()), remain);
+    }
+}
+
+#[tokio::test]
 async fn sweep_removes_old_temporary_files() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = open(dir.path()).await;

@@ -170,8 +170,9 @@ class FeatureWorker:
             shutil.rmtree(root / top)
         self.unmount()
         driver.log("empty the store")
-        # A worker that has ended during an upload leaves a file that `gc` deletes after an hour.
-        for unfinished in self._deployment.objects.glob("*/??/*#*"):
+        # A process that ends during an upload leaves a file that `gc` deletes after an hour.
+        objects = self._deployment.objects
+        for unfinished in [*objects.glob("*/??/*#*"), *objects.glob("*/probe-*")]:
             with contextlib.suppress(FileNotFoundError):
                 os.utime(unfinished, (0, 0))
         self._collect(0)
