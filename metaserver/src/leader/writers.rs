@@ -154,7 +154,7 @@ impl Leader {
 
     fn current_writer_table(&self) -> MutexGuard<'_, WriterTable> {
         let mut table = self.writers.0.lock();
-        table.enter_term(self.replica.group.term());
+        table.enter_term(self.replica.shard, self.replica.group.term());
         table
     }
 
@@ -397,7 +397,10 @@ impl Leader {
     pub(crate) fn return_writes(&self, session: SessionId, answer: &ReturnWrites) {
         let now = Instant::now();
         let mut table = self.writer_table();
-        if let Some(writers) = table.files.get_mut(&answer.recall.inode) {
+        // An answer to another leader says nothing about the leases and requests of this one.
+        if table.has_issued(answer.recall.ticket)
+            && let Some(writers) = table.files.get_mut(&answer.recall.inode)
+        {
             let needs_history = answer.is_mapped && writers.holder(session).is_some();
             writers.apply_return(session, answer, now);
             if needs_history {

@@ -102,7 +102,7 @@ impl Files {
         let begun = Instant::now();
         loop {
             let is_requested = file.lease_requests.load(Ordering::SeqCst) > 0;
-            let is_received = file.query(|state| state.last_grant() >= recall.grant);
+            let is_received = file.query(|state| state.has_received_grant(recall.grant));
             if is_received || !is_requested || begun.elapsed() > GRANT_WAIT_MAX {
                 return is_received;
             }

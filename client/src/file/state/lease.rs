@@ -50,6 +50,10 @@ impl FileState {
         self.lease.grant
     }
 
+    pub(crate) fn has_received_grant(&self, number: u64) -> bool {
+        WriteGrant::has_reached(self.lease.grant, number)
+    }
+
     /// The file, if it has had other writers.
     pub(crate) fn shared_inode(&self) -> Option<InodeId> {
         self.lease.is_shared.then_some(self.attr.inode)
@@ -95,7 +99,9 @@ impl FileState {
 
     /// Keeps a recall of this grant from waiting for it.
     pub(crate) fn note_unused_grant(&mut self, grant: WriteGrant) {
-        self.lease.grant = self.lease.grant.max(grant.number);
+        if !self.has_received_grant(grant.number) {
+            self.lease.grant = grant.number;
+        }
         self.lease.is_shared |= grant.is_shared;
     }
 

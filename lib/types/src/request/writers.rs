@@ -100,6 +100,7 @@ pub struct FileAccess {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WriteGrant {
+    /// It grows with each grant of one leader. Those of different leaders lie far apart.
     pub number: u64,
     /// It contains the wanted range, and mostly more.
     pub range: FileRange,
@@ -108,6 +109,13 @@ pub struct WriteGrant {
     /// The leader knows that nobody has changed the bytes of the client's uncommitted changes, up
     /// to the version in the same answer.
     pub is_uninterrupted: bool,
+}
+
+impl WriteGrant {
+    /// Whether `last` is the number `wanted`, or a later one of the same leader.
+    pub fn has_reached(last: u64, wanted: u64) -> bool {
+        last.wrapping_sub(wanted) <= u32::MAX.into()
+    }
 }
 
 /// Asks the holder of a write lease to commit, because another client needs the file.

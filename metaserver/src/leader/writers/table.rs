@@ -5,11 +5,12 @@
 //! Not here: the rules for one file (`file.rs`). This module is pure.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::time::Duration;
 
 use pando_types::limits::RECALLS_PER_ANSWER_MAX;
 use pando_types::request::{InodeRange, RecallNeed, UNOPENED_LEASE_TIME, WriteRecall};
-use pando_types::{InodeId, SessionId};
+use pando_types::{InodeId, SessionId, ShardId};
 use tokio::time::Instant;
 
 use super::file::{FileWriters, RECENT_TIME};
@@ -27,7 +28,8 @@ const UNLISTED_LEASES_MAX: usize = 4096;
 #[derive(Default)]
 pub(super) struct WriterTable {
     term: u64,
-    /// The last ticket or grant. The term is in the high bits, so a new leader's are higher.
+    /// Tickets and grants count up from here. Each term of each shard has a range of its own.
+    first_number: u64,
     last_number: u64,
     pub files: HashMap<InodeId, FileWriters>,
     pub clients: WriterClients,
@@ -97,9 +99,11 @@ impl WriterClients {
 
 impl WriterTable {
     /// Forgets the leases of an earlier term, because another leader may have granted them anew.
-    pub fn enter_term(&mut self, term: u64) {
+    pub fn enter_term(&mut self, shard: ShardId, term: u64) {
         if self.term != term {
-            *self = WriterTable { term, last_number: term << 40, ..WriterTable::default() };
+            // A split or a merge moves a file to a shard whose term may be lower, or the same.
+            let first_number = BuildHasherDefault::<DefaultHasher>::new().hash_one((shard.0, term)) / 2;
+            *self = WriterTable { term, first_number, last_number: first_number, ..WriterTable::default() };
         }
     }
 
@@ -109,7 +113,7 @@ impl WriterTable {
     }
 
     pub fn has_issued(&self, ticket: u64) -> bool {
-        (self.term << 40..=self.last_number).contains(&ticket)
+        (self.first_number..=self.last_number).contains(&ticket)
     }
 
     /// Whether a client other than `session` may have uncommitted changes of a file.
@@ -230,6 +234,7 @@ impl WriterTable {
 #[cfg(test)]
 mod tests {
     use pando_types::FileRange;
+    use pando_types::request::WriteGrant;
 
     use super::*;
 
@@ -245,6 +250,22 @@ mod tests {
             table.clients.note_grant(WRITER, file, now);
         }
         table
+    }
+
+    #[test]
+    fn numbers_of_another_shard_or_term_count_as_neither_issued_nor_received() {
+        let tables = [(0, 4), (0, 5), (1, 4), (1, 1)].map(|(shard, term)| {
+            let mut table = WriterTable::default();
+            table.enter_term(ShardId(shard), term);
+            table.next_number();
+            table
+        });
+        for (at, table) in tables.iter().enumerate() {
+            for (other_at, other) in tables.iter().enumerate() {
+                assert_eq!(table.has_issued(other.last_number), at == other_at);
+                assert_eq!(WriteGrant::has_reached(table.last_number + 9, other.last_number), at == other_at);
+            }
+        }
     }
 
     #[test]
