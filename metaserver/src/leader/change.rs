@@ -18,6 +18,7 @@ impl Leader {
     pub async fn change(&self, mut envelope: Envelope) -> Result<Reply, FsError> {
         let mut guard = self.revoke_leases(&envelope.command, envelope.op.session).await?;
         let _running = self.lift_guards(&mut envelope.command, envelope.op.session);
+        self.request_history(&mut envelope.command, envelope.op.session);
         let reply = final_reply(self.replica.proposer.propose(envelope).await?)?;
         self.complete_change(&mut guard, &reply).await;
         Ok(reply)

@@ -171,7 +171,7 @@ impl Leader {
         // This starts the time of the old leases, also if no change comes for a while.
         self.find_old_leases().await?;
         self.clients.set_sessions(&self.present_sessions().await?, |session| self.replica.silence.of(session));
-        Ok(())
+        self.forget_absent_clients().await
     }
 }
 

@@ -7,8 +7,10 @@
 //! Not here: the tables (`writers/`), refusing a late commit (engine).
 //! Invariant: while a client has a write lease on a file, no other client caches that file.
 
+mod absent_clients;
 mod changes;
 mod file;
+mod history;
 mod shared_files;
 mod table;
 
@@ -293,7 +295,8 @@ impl Leader {
         if range.length == 0 || !self.is_live(session).await? {
             return Ok(Some(Granted::default()));
         }
-        if self.may_get_late_claim(inode) {
+        // Only a client that knows of other writers names its ranges in a file's first content.
+        if self.may_have_absent_writer(inode) && self.file_size(inode) == Some(0) {
             self.writer_table().shared.insert(inode, Instant::now());
         }
         let mut queued = self.enqueue(call, range, WaiterRole::Writer);
@@ -310,7 +313,6 @@ impl Leader {
                 if table.files.get(&inode).is_some_and(|writers| writers.range_count() >= RANGES_PER_FILE_MAX) {
                     return Err(Errno::E2BIG.into());
                 }
-                table.shared.note_writer(inode, Instant::now());
                 let number = table.next_number();
                 grant(&mut table, inode, session, range, number, call.is_clean)
             };
@@ -346,6 +348,7 @@ impl Leader {
         if !table.files.contains_key(&inode) {
             let number = table.next_number();
             grant(&mut table, inode, session, FileRange::ALL, number, true);
+            table.files.get_mut(&inode).expect("it has just got a lease").is_new = true;
         }
     }
 
@@ -453,11 +456,6 @@ impl Leader {
 
     pub(super) fn take_write_recalls(&self, session: SessionId) -> Vec<WriteRecall> {
         self.writer_table().take_recalls(session)
-    }
-
-    /// Keeps the evidence with which the holder can still commit bytes that nobody else changes.
-    pub(super) fn note_revocation(&self, directory: InodeId) {
-        self.writer_table().shared.note_revocation(directory, Instant::now());
     }
 
     /// Ends the leases of a client that will commit nothing more.

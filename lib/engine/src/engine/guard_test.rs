@@ -5,13 +5,18 @@ use pando_types::limits::EXTENTS_PER_RECLAIM_MAX;
 use pando_types::{Command, Errno, FileRange, InodeId, Reply, SegmentId};
 
 use super::harness_test::{ROOT, World, extent, no_change};
+use crate::read;
 
-/// Writes ten bytes, and returns the new version.
-fn write(world: &mut World, inode: InodeId, offset: u64, since: u64, is_shared: bool) -> Result<u64, Errno> {
+fn ten_bytes(world: &mut World, inode: InodeId, offset: u64) -> Commit {
     let mut segment = world.segment(10);
     segment.id = SegmentId::new(world.session, inode.slot(), segment.id.sequence);
     let content = CommitContent::Extents(vec![extent(offset, 10, segment.id, 0)]);
-    let commit = Commit { files: vec![FileCommit { content, ..no_change(inode) }], segments: vec![segment] };
+    Commit { files: vec![FileCommit { content, ..no_change(inode) }], segments: vec![segment] }
+}
+
+/// Writes ten bytes, and returns the new version.
+fn write(world: &mut World, inode: InodeId, offset: u64, since: u64, is_shared: bool) -> Result<u64, Errno> {
+    let commit = ten_bytes(world, inode, offset);
     run(world, commit, WriteGuard { since: Some(since), is_shared })
 }
 
@@ -109,5 +114,25 @@ fn write_into_a_written_range_leaves_both_of_its_ends_in_the_history() {
     world.session = world.open_session();
     write(&mut world, file, 40, punched, true).unwrap();
     assert_eq!([39, 40, 41].map(|offset| write(&mut world, file, offset, before, true).is_ok()), [false, true, false]);
+    world.fsck();
+}
+
+#[test]
+fn appends_share_one_record_and_conflict_only_beyond_the_old_end() {
+    let mut world = World::new();
+    let file = world.file(ROOT, "log");
+    let empty = world.attr(file).unwrap().version;
+    let before = write_inline(&mut world, file, 3, empty, empty).unwrap();
+    let mut version = before;
+    for _ in 0..3 {
+        let content = CommitContent::AppendedInline(vec![2; 10]);
+        let commit = Commit { files: vec![FileCommit { content, ..no_change(file) }], segments: Vec::new() };
+        version = run(&mut world, commit, WriteGuard { since: None, is_shared: true }).unwrap();
+    }
+    let appended = read::written_ranges(&world.view(), file, 10..u64::MAX, usize::MAX).unwrap();
+    assert_eq!(Vec::from_iter(appended.iter().map(|range| (range.start, range.end))), [(10, 40)]);
+    world.session = world.open_session();
+    assert_eq!(write_inline(&mut world, file, 10, before, version), Err(Errno::ESTALE));
+    assert!(write_inline(&mut world, file, 9, before, version).is_ok());
     world.fsck();
 }

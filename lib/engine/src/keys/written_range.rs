@@ -18,6 +18,7 @@ pub struct WrittenRange {
     pub end: u64,
     /// The file's version after the change.
     pub version: u64,
+    /// The leader's id for appended bytes, which may be those of several sessions.
     pub session: SessionId,
 }
 

@@ -13,12 +13,12 @@ use std::time::Duration;
 use pando_engine::{Kv, read};
 use pando_metrics::Wait;
 use pando_types::holdings::{Holdings, SlotMask};
-use pando_types::{FsError, InodeId, SessionId};
+use pando_types::{FsError, SessionId};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::leader::Leader;
-use crate::leader::clients::{POLL_TTL, RECONNECT_TIME_MAX, SILENT_TIME_MAX};
+use crate::leader::clients::{POLL_TTL, RECONNECT_TIME_MAX};
 
 /// The pause between two checks of the sessions grows with their number, within these limits.
 const PAUSE_PER_SESSION: Duration = Duration::from_micros(200);
@@ -44,8 +44,6 @@ struct Unattached {
     /// The slots of at least one session, and of at least two.
     of_one: SlotMask,
     of_two: SlotMask,
-    /// The slots of the sessions that have not come in time.
-    of_late: SlotMask,
 }
 
 impl Unattached {
@@ -66,6 +64,12 @@ impl Leader {
             let mut unattached = old.unattached.lock();
             if unattached.as_ref().is_none_or(|known| known.term < term) {
                 let all = read::all_holdings(view, self.replica.shard)?;
+                // The leader that knew which files their clients had leased is gone.
+                for (session, ended) in read::ended_sessions(view, self.replica.shard, SessionId(0), usize::MAX)? {
+                    if ended.keeps_replies(self.replica.clock.now()) {
+                        self.note_absent_client(session, SlotMask::ALL);
+                    }
+                }
                 *unattached = Some(Unattached {
                     term,
                     since: Instant::now(),
@@ -73,7 +77,6 @@ impl Leader {
                     sessions: all.into_iter().map(|(session, holdings)| (session, holdings.leased_slots())).collect(),
                     of_one: SlotMask::ALL,
                     of_two: SlotMask::ALL,
-                    of_late: SlotMask::NONE,
                 });
             }
             Ok(())
@@ -139,8 +142,10 @@ impl Leader {
             *slots != SlotMask::NONE
         });
         if unattached.since.elapsed() > self.claim_time() {
-            unattached.sessions.clear();
-            unattached.of_late = std::mem::replace(&mut unattached.of_one, SlotMask::NONE);
+            for (session, slots) in std::mem::take(&mut unattached.sessions) {
+                self.note_absent_client(session, slots);
+            }
+            unattached.of_one = SlotMask::NONE;
             unattached.of_two = SlotMask::NONE;
         }
         let pause = PAUSE_PER_SESSION * unattached.sessions.len() as u32;
@@ -163,10 +168,14 @@ impl Leader {
         self.old_leases_block(SessionId::LEADER, SlotMask::NONE);
     }
 
-    /// Whether a client that this leader has waited for in vain may have changes of a file.
-    pub(crate) fn may_get_late_claim(&self, file: InodeId) -> bool {
-        let is_late = |known: &Unattached| known.of_late.has(file.slot()) && known.since.elapsed() <= SILENT_TIME_MAX;
-        self.leases.old.unattached.lock().as_ref().is_some_and(is_late)
+    /// The slots of the sessions whose claims this leader still awaits.
+    pub(crate) fn unattached_slots(&self) -> SlotMask {
+        let old = &self.leases.old;
+        let term = self.replica.group.term();
+        if old.clean_term.load(Ordering::Acquire) == term {
+            return SlotMask::NONE;
+        }
+        old.unattached.lock().as_ref().filter(|known| known.term == term).map_or(SlotMask::ALL, |known| known.of_one)
     }
 
     /// Whether a client that polls may not have reached this leader yet.

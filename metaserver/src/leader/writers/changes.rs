@@ -98,12 +98,11 @@ impl Leader {
             // It is queued first, so that a lease that ends after the check goes to nobody else.
             let queued = self.enqueue(call, span_of(&ranges), WaiterRole::LeasedCommit);
             let table = self.writer_table();
-            guard.is_shared |= table.shared.contains(file.inode);
-            if let Some(writers) = table.files.get(&file.inode) {
-                guard.is_shared |= writers.is_shared_with(session);
-                if writers.is_uninterrupted(session) && writers.covers(session, &ranges) {
-                    guard.since = None;
-                }
+            if let Some(writers) = table.files.get(&file.inode)
+                && writers.is_uninterrupted(session)
+                && writers.covers(session, &ranges)
+            {
+                guard.since = None;
             }
             drop(table);
             running.extend(guard.since.is_none().then_some(queued));

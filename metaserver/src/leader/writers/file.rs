@@ -28,6 +28,8 @@ pub(super) struct FileWriters {
     waiters: Vec<Waiter>,
     /// The last writer without a lease, or the leader's id if there were several.
     recent: Option<(SessionId, Instant)>,
+    /// This leader has created the file, and so knows all its writers.
+    pub is_new: bool,
 }
 
 pub(super) struct Holder {

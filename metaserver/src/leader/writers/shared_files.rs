@@ -1,13 +1,11 @@
 //! The files that have had several writers lately. Their commits record the write history, also
 //! while only one client has a lease: another may be cut off with unsaved changes. This is pure.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use pando_types::{InodeId, SlotId};
+use pando_types::InodeId;
 use tokio::time::Instant;
-
-use crate::leader::clients::SILENT_TIME_MAX;
 
 /// A file is remembered for at least this long, which covers the longest outages,
 const HALF_TIME_MAX: Duration = Duration::from_secs(24 * 3600);
@@ -20,25 +18,12 @@ pub(super) struct SharedFiles {
     young: BTreeSet<InodeId>,
     old: BTreeSet<InodeId>,
     young_since: Option<Instant>,
-    /// The last revocation of a delegation in each slot. Its holder wrote files without leases.
-    revoked: BTreeMap<SlotId, Instant>,
 }
 
 impl SharedFiles {
     pub fn insert(&mut self, file: InodeId, now: Instant) {
         self.age(now);
         self.young.insert(file);
-    }
-
-    pub fn note_revocation(&mut self, directory: InodeId, now: Instant) {
-        self.revoked.insert(directory.slot(), now);
-    }
-
-    /// Adds an existing file that gets a writer, if a revoked delegation may have included it.
-    pub fn note_writer(&mut self, file: InodeId, now: Instant) {
-        if self.revoked.get(&file.slot()).is_some_and(|at| now < *at + SILENT_TIME_MAX) {
-            self.insert(file, now);
-        }
     }
 
     pub fn contains(&self, file: InodeId) -> bool {

@@ -13,6 +13,7 @@ use pando_types::request::{InodeRange, RecallNeed, UNOPENED_LEASE_TIME, WriteRec
 use pando_types::{InodeId, SessionId, ShardId};
 use tokio::time::Instant;
 
+use super::absent_clients::AbsentClients;
 use super::file::{FileWriters, RECENT_TIME};
 use super::shared_files::SharedFiles;
 use crate::leader::OpenSummary;
@@ -34,6 +35,7 @@ pub(super) struct WriterTable {
     pub files: HashMap<InodeId, FileWriters>,
     pub clients: WriterClients,
     pub shared: SharedFiles,
+    pub absent: AbsentClients,
     /// The files that are kept only for their recent writer, oldest first.
     idle: VecDeque<(Instant, InodeId)>,
     swept: Option<Instant>,

@@ -2,6 +2,8 @@
 //!
 //! Invariant: a commit with a guard never overwrites a later change of another session.
 
+use std::ops::Range;
+
 use pando_types::attr::FIRST_VERSION;
 use pando_types::command::{FileCommit, WriteGuard};
 use pando_types::{Attr, Errno, InodeId, SessionId};
@@ -42,7 +44,9 @@ pub(super) fn commit<V: View>(
     txn.holds_segments = false;
     let attr = applied?;
     if attr.version > head.version {
-        if file.content.appends() {
+        if file.content.appends() && ranges.is_empty() {
+            record_append(txn, file.inode, head.size..attr.size, head.version..attr.version)?;
+        } else if file.content.appends() {
             ranges.insert(head.size, attr.size);
         }
         for (start, end) in ranges.iter() {
@@ -54,6 +58,22 @@ pub(super) fn commit<V: View>(
         txn.put(write_history::key(file.inode), WriteHistory { first, last: attr.version }.encode());
     }
     Ok(attr)
+}
+
+/// Consecutive appends share one record without a session, so that a log's history stays short.
+fn record_append<V: View>(
+    txn: &mut Txn<'_, V>,
+    file: InodeId,
+    bytes: Range<u64>,
+    versions: Range<u64>,
+) -> Result<(), EngineError> {
+    let last = read::written_ranges(txn, file, bytes.start.saturating_sub(1)..bytes.start, 1)?.pop();
+    let continued = last.filter(|last| last.session == SessionId::LEADER && last.version == versions.start);
+    let start = continued.map_or(bytes.start, |last| last.start);
+    if start < bytes.end {
+        record(txn, file, WrittenRange { start, end: bytes.end, version: versions.end, session: SessionId::LEADER })?;
+    }
+    Ok(())
 }
 
 fn record<V: View>(txn: &mut Txn<'_, V>, file: InodeId, new: WrittenRange) -> Result<(), EngineError> {
