@@ -19,6 +19,7 @@
 //! Invariants: bytes are stored before their commit or travel with it, and are committed before
 //! fsync returns. Every buffer takes its memory from the budget.
 
+mod base_records;
 mod cache_group;
 mod commit;
 mod damage;

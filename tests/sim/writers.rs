@@ -14,6 +14,7 @@ mod late_changes;
 mod link;
 mod logs;
 mod machine;
+mod mapped_rows;
 mod members;
 mod ordered_calls;
 mod page_bases;
@@ -54,6 +55,8 @@ fn scenario(name: &str) -> Scenario {
         "late_delivery" | "late_pages" | "late_claim" | "repeated" => outages,
         "rows" => Scenario { faults: Fault::METADATA_OUTAGES.to_vec(), ..outages },
         "pauses" => Scenario { waits: true, forbids_async_close: true, ..outages },
+        "forgotten_rank" | "cut_mappings" | "inherited_mappings" => scenario("pauses"),
+        "mappings" => Scenario { rounds: 6, ..scenario("crashed_files") },
         "day" => Scenario { faults: vec![Fault::DayOfSilence], rounds: 1, ..scenario("pauses") },
         "broken_links" => {
             Scenario { faults: vec![Fault::BrokenLink], rounds: 3, needs_three_nodes: true, ..scenario("pauses") }
@@ -124,7 +127,17 @@ pub async fn run_scenario(name: &str, world: Arc<World>) {
         "late_pages" => return late_changes::run_mappings(&job).await,
         "late_claim" => return late_changes::at_a_new_leader(&job).await,
         "row_requests" => return rows::count_requests(&job).await,
-        "mapped_rows" => return rows::sync_mappings_in_outages(&job).await,
+        "mapped_rows" => return mapped_rows::sync_in_outages(&job).await,
+        "cut_mappings" => return mapped_rows::cut_during_a_sync(&job).await,
+        "inherited_mappings" => return mapped_rows::sync_after_a_take_over(&job).await,
+        "mappings" => {
+            let table = rows::Table::open(&job, *job.world.random.pick(&[6, 1024, 12_000])).await;
+            run_under_faults(&job, job.repeat(|| mapped_rows::fill(&job, &table))).await;
+            table.close().await;
+            job.unmount().await;
+            return job.check_nothing_leaks().await;
+        }
+        "forgotten_rank" => return rows::write_beside_a_forgotten_rank(&job).await,
         "own_bases" => {
             page_bases::after_own_commits(&job).await;
             return page_bases::after_a_failure(&job).await;
@@ -288,6 +301,26 @@ fn ranks_keep_their_mapped_rows_through_outages() {
 #[test]
 fn page_that_its_own_machine_has_written_overwrites_no_other_machine() {
     run_seeds("writers/own_bases", 2);
+}
+
+#[test]
+fn pages_that_lose_their_lease_are_merged_again() {
+    run_seeds("writers/cut_mappings", 1);
+}
+
+#[test]
+fn successor_merges_the_pages_that_its_predecessor_has_served() {
+    run_seeds("writers/inherited_mappings", 1);
+}
+
+#[test]
+fn ranks_keep_their_mapped_rows_through_random_faults() {
+    run_seeds("writers/mappings", 3);
+}
+
+#[test]
+fn silent_rank_keeps_its_rows_through_changes_of_the_leader() {
+    run_seeds("writers/forgotten_rank", 1);
 }
 
 #[test]

@@ -32,6 +32,7 @@ use crate::file::Files;
 use crate::file::commit::packer::{AppliedCommit, CommitOutcome, CommitQueue};
 use crate::file::damage::{REPORT_WAIT_MAX, is_gone};
 use crate::file::handle::HandleId;
+use crate::file::mapped::rebase::RebaseResult;
 use crate::file::open_file::OpenFile;
 use crate::file::open_handle::FileHandle;
 use crate::file::open_table::AfterClose;
@@ -301,6 +302,15 @@ impl Files {
                 self.refresh_base(file).await.inspect_err(|error| self.server_failed(file, error))?;
             }
             self.check_not_overtaken(file)?;
+            if file.query(FileState::needs_rebase) {
+                let result =
+                    Box::pin(self.rebase_pages(file)).await.inspect_err(|error| self.server_failed(file, error))?;
+                if result == RebaseResult::Conflict {
+                    return Err(self.drop_refused_changes(file));
+                }
+                attempt += 1;
+                continue;
+            }
             let done = match file.with(|state| state.next_step(inline_max, Instant::now(), append_deadline))? {
                 CommitStep::Nothing => Ok(()),
                 CommitStep::WaitForAppend => {
@@ -423,12 +433,14 @@ impl Files {
             CommitOutcome::Refused(Errno::EDQUOT) | CommitOutcome::Failed(FsError { errno: Errno::EDQUOT, .. }) => {
                 return Err(FsError::user(Errno::EDQUOT));
             }
-            CommitOutcome::Refused(Errno::ESTALE) => {
-                let error = FsError::unavailable(OVERTAKEN);
-                file.with(|state| state.mark_lost_by(error.clone()));
-                self.failed(file, &error);
-                return Err(error);
+            CommitOutcome::Refused(Errno::ESTALE) if file.query(FileState::can_rebase) => {
+                file.with(|state| {
+                    state.end_commit(FileFate::NotApplied, self.metadata.session());
+                    state.begin_rebase();
+                });
+                return Err(FsError::user(Errno::EAGAIN));
             }
+            CommitOutcome::Refused(Errno::ESTALE) => return Err(self.drop_refused_changes(file)),
             CommitOutcome::Refused(errno) => FsError::user(errno),
             CommitOutcome::Unstored(error) => error,
             CommitOutcome::Failed(error) => return Err(self.after_failed_call(file, error)),
@@ -436,6 +448,13 @@ impl Files {
         file.with(|state| if is_gone(&error) { state.mark_lost() } else { state.requeue_commit() });
         self.failed(file, &error);
         Err(error)
+    }
+
+    fn drop_refused_changes(&self, file: &OpenFile) -> FsError {
+        let error = FsError::unavailable(OVERTAKEN);
+        file.with(|state| state.mark_lost_by(error.clone()));
+        self.failed(file, &error);
+        error
     }
 
     /// Returns EAGAIN if the commit can go on at once.

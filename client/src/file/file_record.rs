@@ -8,8 +8,10 @@ use pando_metaclient::mount_state::{MountState, Saved, StateKind, StateRecord};
 use pando_types::InodeId;
 use serde::{Deserialize, Serialize};
 
+use crate::file::base_records::BaseRecords;
 use crate::file::part_records::{InheritedParts, PartList, PartRecords};
 use crate::file::state::FileState;
+use crate::file::state::base_map::BaseRole;
 use crate::file::state::buffered::ChangesHeader;
 use crate::file::state::phase::{AcceptedAppend, Fencing};
 use crate::file::state::uncommitted::{StoredChanges, UncommittedSummary};
@@ -67,6 +69,8 @@ pub(super) struct FileRecord {
     fencing: Option<Fencing>,
     pages_record: StateRecord,
     version_of_pages: Option<u64>,
+    bases: BaseRecords,
+    replaced: BaseRecords,
     append_record: StateRecord,
 }
 
@@ -85,6 +89,8 @@ impl FileRecord {
         FileRecord {
             inode,
             parts: PartRecords::new(&mount_state),
+            bases: BaseRecords::new(&mount_state, BaseRole::KernelPages),
+            replaced: BaseRecords::new(&mount_state, BaseRole::UncommittedBytes),
             mount_state,
             mode: RecordMode::Current,
             record: StateRecord::default(),
@@ -107,6 +113,8 @@ impl FileRecord {
     }
 
     pub(super) fn save_step(&mut self, state: &mut FileState) {
+        // Before the changes, so that the end of a commit leaves no outdated one.
+        self.replaced.update(&self.mount_state, self.inode, state);
         let has_new_parts = state.has_changed_parts();
         if has_new_parts {
             self.parts.update(&self.mount_state, self.inode, state);
@@ -129,6 +137,8 @@ impl FileRecord {
             }
         }
         self.parts.remove_outdated();
+        // After the changes, because a base may refer to them.
+        self.bases.update(&self.mount_state, self.inode, state);
         self.save_fencing(state.fencing_to_save());
     }
 

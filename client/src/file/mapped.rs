@@ -6,6 +6,7 @@
 
 mod late_stores;
 mod pins;
+pub(super) mod rebase;
 pub(super) mod unwanted;
 
 use std::ops::Range;
@@ -25,7 +26,8 @@ use crate::file::mapped::unwanted::{Unwanted, UnwantedPages};
 use crate::file::metadata::is_outage;
 use crate::file::open_file::OpenFile;
 use crate::file::state::FileState;
-use crate::file::state::page_bases::PageBase;
+use crate::file::state::base_map::PageBase;
+use crate::file::state::rebase::PageWrite;
 
 /// How long a closing client waits for the pages that are being written.
 const STOP_TIME_MAX: Duration = Duration::from_secs(1);
@@ -48,6 +50,12 @@ struct PageMerge {
     merged: Vec<u8>,
 }
 
+impl LeasedPages<'_> {
+    fn differs_from(&self, pages: &[u8]) -> bool {
+        self.merge.as_ref().is_some_and(|merge| merge.merged != pages)
+    }
+}
+
 fn dropped_pages() -> FsError {
     FsError::unavailable("pages of a mapped file were still waiting for the metadata servers")
 }
@@ -61,9 +69,9 @@ fn is_fleeting((range, base): &(FileRange, PageBase)) -> bool {
 }
 
 /// Takes from `page` the bytes that differ from `base`. Returns whether that undoes another change.
-fn apply_changes(current: &mut [u8], page: &[u8], base: impl Iterator<Item = u8>) -> bool {
+fn apply_changes(current: &mut [u8], page: &[u8], base: &[u8]) -> bool {
     let mut has_conflict = false;
-    for ((current, byte), base) in current.iter_mut().zip(page).zip(base) {
+    for ((current, byte), &base) in current.iter_mut().zip(page).zip(base) {
         if *byte != base {
             has_conflict |= *current != base && *current != *byte;
             *current = *byte;
@@ -110,29 +118,25 @@ impl Files {
         self.start_pinning(&file);
         let has_data = bases.iter().any(|(_, base)| !matches!(base, PageBase::Zeros));
         let copy = if has_data { self.page_copies.try_copy(file.inode, offset, &bytes) } else { None };
-        if copy.is_some() || !self.keep_sources(&file, version, bases).await {
+        let segments = bases.iter().filter_map(|(_, base)| base.segment()).collect();
+        let has_sources = file.with(|state| {
+            state.begin_mapping(version, &self.page_copies);
+            let will_last = state.version() == version && !bases.iter().any(is_fleeting);
+            if will_last {
+                bases.into_iter().for_each(|(range, base)| state.change_page_base(range, base));
+                copy.iter().for_each(|copy| state.cache_page_bases(copy.clone()));
+            }
+            will_last
+        });
+        let needs_pin = copy.is_none() || file.query(FileState::pins_all_bases);
+        if !has_sources || needs_pin && !Box::pin(self.pin_for_fault(&file, segments)).await {
             let copy = copy.unwrap_or_else(|| self.page_copies.copy(file.inode, offset, &bytes));
             file.with(|state| {
-                state.begin_mapping(version, &self.page_copies);
                 state.change_page_base(FileRange::between(copy.range().end(), range.end()), PageBase::Zeros);
                 state.change_page_base(copy.range(), PageBase::Copied(copy));
             });
         }
         Ok(bytes)
-    }
-
-    /// Records the sources of a read at `version` as its bases. Returns whether they will last.
-    async fn keep_sources(&self, file: &OpenFile, version: u64, bases: Vec<(FileRange, PageBase)>) -> bool {
-        let segments = bases.iter().filter_map(|(_, base)| base.segment()).collect();
-        let are_recorded = file.with(|state| {
-            if state.version() != version || bases.iter().any(is_fleeting) {
-                return false;
-            }
-            state.begin_mapping(version, &self.page_copies);
-            bases.into_iter().for_each(|(range, base)| state.change_page_base(range, base));
-            true
-        });
-        are_recorded && Box::pin(self.pin_for_fault(file, segments)).await
     }
 
     /// See [`crate::Client::write_pages`].
@@ -172,26 +176,56 @@ impl Files {
             if !std::mem::replace(&mut is_admitted, true) {
                 self.admit_write(id, start, data.len()).await?;
             }
-            if self.write_merged(&handle, start, data, leased.version).await? {
+            let write = PageWrite {
+                version: leased.version,
+                replaced: self.replaced_content(
+                    &file,
+                    FileRange { offset: start, length: data.len() as u64 },
+                    offset,
+                    &leased,
+                ),
+                differs_from_pages: leased.differs_from(pages),
+            };
+            if self.write_merged(&handle, start, data, &write).await? {
                 break leased;
             }
         };
-        if leased.merge.as_ref().is_none_or(|merge| merge.merged == pages) {
+        if !leased.differs_from(pages) {
             self.copy_if_room(&file, offset, pages);
             return Ok(None);
         }
         let copy = self.page_copies.copy(file.inode, offset, pages);
         file.with(|state| {
             state.begin_mapping(0, &self.page_copies);
-            state.change_page_base(range, PageBase::Copied(copy));
+            state.change_page_base(range, PageBase::Copied(copy.clone()));
         });
-        Ok(Some(UnwantedPages { file: file.clone(), pages: Unwanted::Merged(range) }))
+        Ok(Some(UnwantedPages { file: file.clone(), pages: Unwanted::Merged(copy) }))
+    }
+
+    /// What the file has in a part of the leased pages, which begin at `offset`.
+    fn replaced_content(
+        &self,
+        file: &OpenFile,
+        part: FileRange,
+        offset: u64,
+        leased: &LeasedPages<'_>,
+    ) -> Vec<(FileRange, PageBase)> {
+        let Some(merge) = &leased.merge else { return file.query(|state| state.saved_bases(part)) };
+        let bytes = &merge.current[(part.offset - offset) as usize..][..part.length as usize];
+        let copy = self.page_copies.try_copy(file.inode, part.offset, bytes);
+        if copy.is_none()
+            && let Ok(sources) = file.query(|state| state.sources_as_bases(part))
+            && !sources.iter().any(is_fleeting)
+        {
+            return sources;
+        }
+        vec![(part, PageBase::Copied(copy.unwrap_or_else(|| self.page_copies.copy(file.inode, part.offset, bytes))))]
     }
 
     /// Saves these pages a pin, and their next merge a read.
     fn copy_if_room(&self, file: &OpenFile, offset: u64, pages: &[u8]) {
         if let Some(copy) = self.page_copies.try_copy(file.inode, offset, pages) {
-            file.with(|state| state.change_page_base(copy.range(), PageBase::Copied(copy)));
+            file.with(|state| state.cache_page_bases(copy));
         }
     }
 
@@ -270,20 +304,12 @@ impl Files {
             merged[unknown.clone()].copy_from_slice(&pages[unknown]);
             let current = &mut merged[within(part)];
             let page = &pages[within(part)];
-            match base {
-                PageBase::Zeros => has_conflict |= apply_changes(current, page, std::iter::repeat(0)),
-                PageBase::Current => current.copy_from_slice(page),
-                PageBase::Copied(copy) => {
-                    let base = &copy.bytes[(part.offset - copy.offset) as usize..];
-                    has_conflict |= apply_changes(current, page, base.iter().copied());
-                }
-                PageBase::Stored(extent) => {
-                    let segment_offset = extent.segment_offset.wrapping_add(part.offset.wrapping_sub(extent.offset));
-                    let stored = Extent { offset: part.offset, length: part.length, segment_offset, ..extent };
-                    let base =
-                        self.fetch_extent(file, stored).await?.ok_or_else(|| self.refuse_pages(file, UNKNOWN_BASE))?;
-                    has_conflict |= apply_changes(current, page, base.iter().copied());
-                }
+            if matches!(base, PageBase::Current) {
+                current.copy_from_slice(page);
+            } else {
+                let base =
+                    self.read_base(file, part, &base).await?.ok_or_else(|| self.refuse_pages(file, UNKNOWN_BASE))?;
+                has_conflict |= apply_changes(current, page, &base);
             }
             at = part.end();
         }
@@ -298,6 +324,20 @@ impl Files {
             }
         }
         Ok(PageMerge { current, merged })
+    }
+
+    /// The bytes of a base in a range. `None` if they are gone.
+    async fn read_base(&self, file: &OpenFile, range: FileRange, base: &PageBase) -> Result<Option<Bytes>, FsError> {
+        match base {
+            PageBase::Zeros => Ok(Some(vec![0; range.length as usize].into())),
+            PageBase::Copied(copy) => Ok(Some(Bytes::copy_from_slice(copy.bytes_of(range)))),
+            PageBase::Stored(extent) => {
+                let segment_offset = extent.segment_offset.wrapping_add(range.offset.wrapping_sub(extent.offset));
+                let stored = Extent { offset: range.offset, length: range.length, segment_offset, ..*extent };
+                self.fetch_extent(file, stored).await
+            }
+            PageBase::Current => unreachable!("only the file has these bytes"),
+        }
     }
 
     fn refuse_pages(&self, file: &OpenFile, reason: &str) -> FsError {
@@ -315,7 +355,11 @@ impl Files {
         if !self.metadata.has_write_leases() {
             return Ok(bytes.is_empty());
         }
-        let since = file.query(FileState::oldest_page_version);
+        self.are_unchanged(file, &bytes, file.query(FileState::oldest_page_version)).await
+    }
+
+    /// Whether the write history proves that no other client has changed these bytes.
+    async fn are_unchanged(&self, file: &OpenFile, bytes: &RangeSet, since: u64) -> Result<bool, FsError> {
         for ranges in bytes.to_file_ranges().chunks(LEASED_RANGES_MAX) {
             let check = CheckUnchanged { inode: file.inode, ranges: ranges.to_vec(), since, ignores_gaps: false };
             if !self.metadata.is_unchanged(check).await? {

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use pando_metaclient::sent_commit::{CommitFate, CommitTerms, SentCommit};
-use pando_types::{Attr, Reply, SessionId};
+use pando_types::{Attr, Errno, Reply, SessionId};
 use serde::{Deserialize, Serialize};
 
 /// Where a file's result is in the reply.
@@ -29,7 +29,7 @@ pub(crate) enum FileFate {
     Applied(Attr),
     /// The shard has taken the command's segments, but has refused this file.
     Refused,
-    /// The command has had no effect.
+    /// The file and its own segments are as before the command.
     NotApplied,
     Unknown,
 }
@@ -47,6 +47,7 @@ impl ReplyPosition {
         let Some(Reply::Committed(results)) = reply else { return FileFate::NotApplied };
         match results.get(self.file) {
             Some(Ok(attr)) => FileFate::Applied(attr.clone()),
+            Some(Err(Errno::ESTALE)) => FileFate::NotApplied,
             Some(Err(_)) => FileFate::Refused,
             None => FileFate::Unknown,
         }
@@ -97,7 +98,7 @@ impl CommitSenders {
 
 #[cfg(test)]
 mod tests {
-    use pando_types::{Errno, InodeId};
+    use pando_types::InodeId;
 
     use super::*;
     use crate::file::testing::attr;

@@ -334,7 +334,7 @@ impl Files {
     }
 
     /// Tells the leader of the file's uncommitted changes, if it may not know of them.
-    async fn claim(&self, file: &OpenFile) -> Result<(), FsError> {
+    pub(super) async fn claim(&self, file: &OpenFile) -> Result<(), FsError> {
         let mark = self.grants.mark();
         let Some(intent) = file.query(FileState::claim) else { return Ok(()) };
         match self.metadata.share(ShareFile::new(file.inode, intent)).await {

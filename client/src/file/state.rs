@@ -13,6 +13,7 @@
 //! until it is truncated to zero.
 
 pub(super) mod appended;
+pub(super) mod base_map;
 pub(super) mod buffered;
 pub(super) mod commit;
 mod content;
@@ -23,11 +24,12 @@ mod fence;
 mod lease;
 mod lost;
 mod mapped;
-pub(super) mod page_bases;
+mod page_bases;
 pub(super) mod page_copies;
 pub(super) mod pending;
 pub(super) mod phase;
 pub(super) mod quota;
+pub(super) mod rebase;
 pub(super) mod sealed;
 mod step;
 pub(super) mod strides;
@@ -43,9 +45,10 @@ use pando_types::{Attr, Extent, FileRange, InodeId, Timestamp};
 
 use crate::file::handle::OpenMode;
 use crate::file::losses::LossEvent;
+use crate::file::state::base_map::PageBase;
 use crate::file::state::content::{CommittedRange, ContentMap};
 use crate::file::state::dirty::{DirtyMap, PAGE_BYTES, block_of};
-use crate::file::state::page_bases::{MappedPages, PageBase};
+use crate::file::state::page_bases::MappedPages;
 use crate::file::state::pending::PendingChange;
 use crate::file::state::phase::{
     AcceptedAppend, ActiveCommit, Failures, Fencing, Setback, UnfinishedAppend, WriteLease,
@@ -298,11 +301,16 @@ impl FileState {
         now: Timestamp,
         kill_privileges: bool,
     ) {
+        self.buffer(offset, data, grant, now, kill_privileges);
+        self.note_own_change(FileRange { offset, length: data.len() as u64 }, PageBase::Current);
+    }
+
+    /// The same, without the effect on mapped pages.
+    fn buffer(&mut self, offset: u64, data: &[u8], grant: MemoryGrant, now: Timestamp, kill_privileges: bool) {
         let end = offset + data.len() as u64;
+        self.note_written(offset, data);
         self.dirty.write(offset, data, grant);
         self.pending.write(end, now, kill_privileges);
-        self.note_written(end, data);
-        self.change_page_base(FileRange::between(offset, end), PageBase::Current);
         self.failures.is_current = false;
         self.events.push(LossEvent::Replaced(offset..end));
     }
@@ -312,7 +320,7 @@ impl FileState {
         self.setback.take_if(|setback| size == 0 || matches!(setback, Setback::Refused(_)));
         self.version_at_close.take_if(|_| size == 0);
         self.events.push(LossEvent::Replaced(size..u64::MAX));
-        self.change_page_base(FileRange::between(size, u64::MAX), PageBase::Zeros);
+        self.note_own_change(FileRange::between(size, u64::MAX), PageBase::Zeros);
         if size == 0 {
             self.note_emptied();
         }
@@ -344,7 +352,7 @@ impl FileState {
         self.dirty.remove(from, to);
         self.sealed.remove(from, to);
         self.pending.punch(from, to, now, false);
-        self.change_page_base(FileRange::between(from, to), PageBase::Zeros);
+        self.note_own_change(FileRange::between(from, to), PageBase::Zeros);
         self.events.push(LossEvent::Replaced(from..to));
     }
 

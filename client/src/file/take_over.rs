@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::OwnedMutexGuard;
 
 use crate::file::Files;
+use crate::file::base_records::SavedBase;
 use crate::file::damage::REPORT_WAIT_MAX;
 use crate::file::file_record::{SavedChanges, SavedFencing, SavedPages, UncommittedFile};
 use crate::file::handle::{HandleId, OpenMode};
@@ -62,6 +63,7 @@ struct InheritedFile {
     last_refused_handle: Option<HandleId>,
     fencing: Option<Fencing>,
     version_of_pages: Option<u64>,
+    page_bases: Vec<(SavedBase, StateRecord)>,
     /// Keeps buffered changes from being committed before the shard has the file's name.
     commit_lock: Option<OwnedMutexGuard<()>>,
 }
@@ -142,6 +144,9 @@ impl Files {
         parts.into_values().flatten().for_each(|(_, record)| record.remove_at_once());
         for (SavedPages(inode, version), _) in self.mount_state.inherit()? {
             files.entry(inode).and_modify(|file| file.version_of_pages = Some(version));
+        }
+        for (base, record) in self.mount_state.inherit::<SavedBase>()? {
+            files.entry(base.inode).and_modify(|file| file.page_bases.push((base, record)));
         }
         self.inherit_orphans()?;
         Ok(InheritedFiles { files, claims })
@@ -280,9 +285,7 @@ impl Files {
         let buffered = inherited.commit_lock.as_ref().and_then(|_| self.table.find(inode));
         let Some(file) = buffered else { return self.reopen_handles(inode, inherited).await };
         // First, so that the pages follow this client's own commit.
-        if let Some(version) = inherited.version_of_pages.take() {
-            file.with(|state| state.begin_mapping(version, &self.page_copies));
-        }
+        self.restore_pages(&file, &mut inherited);
         self.settle_commit(&file).await?;
         let has_writer = inherited.handles.iter().any(|handle| handle.mode.write && inherited.can_continue(handle));
         self.reopen_handles(inode, inherited).await?;
@@ -296,7 +299,7 @@ impl Files {
         Ok(())
     }
 
-    async fn reopen_handles(&self, inode: InodeId, mut inherited: InheritedFile) -> Result<(), FsError> {
+    async fn reopen_handles(self: &Arc<Self>, inode: InodeId, mut inherited: InheritedFile) -> Result<(), FsError> {
         if let Some(receipt) = inherited.receipt.clone()
             && let FileFate::Applied(attr) = self.metadata.commit_fate(inode, receipt).await?
         {
@@ -329,9 +332,7 @@ impl Files {
         if let Some(fencing) = inherited.fencing {
             file.with(|state| state.inherit_fencing(fencing));
         }
-        if let Some(version) = inherited.version_of_pages {
-            file.with(|state| state.begin_mapping(version, &self.page_copies));
-        }
+        self.restore_pages(&file, &mut inherited);
         for handle in &inherited.handles {
             if inherited.can_continue(handle) {
                 file.with(|state| state.add_handle(handle.mode));
@@ -341,6 +342,21 @@ impl Files {
             }
         }
         Ok(())
+    }
+
+    fn restore_pages(self: &Arc<Self>, file: &Arc<OpenFile>, inherited: &mut InheritedFile) {
+        let Some(version) = inherited.version_of_pages.take() else { return };
+        inherited.page_bases.sort_unstable_by_key(|(base, _)| base.number);
+        let (bases, records): (Vec<_>, Vec<_>) = inherited.page_bases.drain(..).unzip();
+        file.with(|state| {
+            state.begin_mapping(version, &self.page_copies);
+            for base in bases {
+                state.inherit_base(base.role, base.range, base.restore(&self.page_copies));
+            }
+        });
+        records.into_iter().for_each(StateRecord::remove_at_once);
+        self.start_pinning(file);
+        self.pin_committed(file);
     }
 
     fn break_handle(&self, handle: &InheritedHandle) {

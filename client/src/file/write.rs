@@ -29,15 +29,16 @@ use crate::file::state::FileState;
 use crate::file::state::appended::PIECE_BYTES_MIN;
 use crate::file::state::phase::AcceptedAppend;
 use crate::file::state::quota::exceeded;
+use crate::file::state::rebase::PageWrite;
 use crate::file::state::sealed::SealedBlock;
 use crate::memory::budget::{MemoryGrant, Purpose};
 use crate::segments::traffic::count;
 
 /// How long a write waits for memory. A slow store uploads a full budget in a fraction of this
 /// time.
-const MEMORY_WAIT_MAX: Duration = Duration::from_secs(120);
+pub(super) const MEMORY_WAIT_MAX: Duration = Duration::from_secs(120);
 /// A large write is copied in steps of this size, which is small compared with any budget.
-const STEP_BYTES: usize = 1 << 20;
+pub(super) const STEP_BYTES: usize = 1 << 20;
 
 /// How often an append checks whether another handle's append has ended.
 const APPEND_INTERVAL: Duration = Duration::from_millis(1);
@@ -66,21 +67,12 @@ struct WritePart<'a> {
     is_last: bool,
     /// The caller has made sure that no other client has uncommitted changes there.
     is_ordered: bool,
-    /// For mapped pages: the version of the file whose other bytes they repeat.
-    page_version: Option<u64>,
+    pages: Option<&'a PageWrite>,
 }
 
 impl WritePart<'_> {
     fn whole(offset: u64, data: &[u8], kill_privileges: bool) -> WritePart<'_> {
-        WritePart {
-            offset,
-            data,
-            kill_privileges,
-            is_first: true,
-            is_last: true,
-            is_ordered: false,
-            page_version: None,
-        }
+        WritePart { offset, data, kill_privileges, is_first: true, is_last: true, is_ordered: false, pages: None }
     }
 }
 
@@ -151,16 +143,16 @@ impl Files {
         Ok(handle)
     }
 
-    /// Writes admitted pages that were merged with `version` of the file. Returns false, and writes
-    /// nothing, if they must be merged again.
+    /// Writes admitted pages that were merged with the file. Returns false, and writes nothing, if
+    /// they must be merged again.
     pub(super) async fn write_merged(
         self: &Arc<Self>,
         handle: &FileHandle,
         offset: u64,
         data: &[u8],
-        version: u64,
+        pages: &PageWrite,
     ) -> Result<bool, FsError> {
-        let part = WritePart { page_version: Some(version), ..WritePart::whole(offset, data, false) };
+        let part = WritePart { pages: Some(pages), ..WritePart::whole(offset, data, false) };
         self.write_step(handle, part).await
     }
 
@@ -224,7 +216,7 @@ impl Files {
         let (length, append) = (data.len() as u64, handle.mode.append);
         handle.file.with(|state| {
             // The kernel drops a page whose write fails, so `msync` reports earlier failures.
-            if part.page_version.is_none() {
+            if part.pages.is_none() {
                 handle.report_failure_of(state)?;
             }
             if state.is_lost() {
@@ -248,7 +240,7 @@ impl Files {
                 return Ok(StepResult::Done(Vec::new()));
             }
             let missing_lease = self.missing_lease(state, handle, part);
-            if part.page_version.is_some_and(|version| version != state.version() || missing_lease.is_some()) {
+            if part.pages.is_some_and(|pages| pages.version != state.version() || missing_lease.is_some()) {
                 return Ok(StepResult::NeedsMerge);
             }
             if let Some(intent) = missing_lease {
@@ -274,6 +266,8 @@ impl Files {
                 }
                 state.append(data, grant.split(need), now(), kill_privileges);
                 state.appended(handle.id, data.len(), !part.is_last, Instant::now());
+            } else if let Some(pages) = part.pages {
+                state.write_pages(offset, data, grant.split(need), now(), pages);
             } else {
                 state.write(offset, data, grant.split(need), now(), kill_privileges);
             }

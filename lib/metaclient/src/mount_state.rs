@@ -84,6 +84,7 @@ pub enum StateKind {
     OpenDatabase = 31,
     Servers = 32,
     UncommittedPart = 33,
+    PageBase = 34,
 }
 
 /// The content of the records of one kind.
@@ -129,8 +130,8 @@ impl MountState {
         let mut inherited = arena.recover()?;
         if arena.follows_old_release() {
             // It has ignored these records, and has gone on writing their files.
-            let outdated = inherited.remove(&(StateKind::MappedPages as u8));
-            outdated.into_iter().flatten().for_each(|cell| arena.free(cell));
+            let outdated = [StateKind::MappedPages, StateKind::PageBase].map(|kind| inherited.remove(&(kind as u8)));
+            outdated.into_iter().flatten().flatten().for_each(|cell| arena.free(cell));
         }
         let predecessors = arena.count_owner();
         let dropped = (predecessors > 0).then(Vec::new);

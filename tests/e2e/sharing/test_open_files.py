@@ -5,7 +5,6 @@ import mmap
 import os
 import subprocess
 import time
-from contextlib import suppress
 from pathlib import Path
 
 import harness
@@ -126,7 +125,7 @@ def test_dirty_page_that_no_other_mount_has_changed_survives_a_crash(cluster, no
 @pytest.mark.parametrize(
     ("restart", "theirs"), [("replace", b"BBBB"), ("crash", b"BBBB"), ("crash", bytes(4))]
 )
-def test_dirty_page_from_before_a_take_over_overwrites_no_other_mount(
+def test_dirty_page_from_before_a_take_over_is_merged_with_another_mount(
     cluster, nodes, restart, theirs
 ):
     mount = cluster.mount_at(cluster.folder / f"{restart}-{theirs.hex()}")
@@ -140,18 +139,13 @@ def test_dirty_page_from_before_a_take_over_overwrites_no_other_mount(
         worker = mount.serving_pid
         harness.under_test().run("mount", "--replace", mount.point)
         mount.wait_for_successor(worker)
-        array.flush()
-        assert (nodes[2] / "array").read_bytes() == b"AAAA....BBBB"
     else:
         mount.crash()
-        with pytest.raises(OSError, match=os.strerror(errno.EIO)):
-            array.flush()
-        assert (nodes[2] / "array").read_bytes()[8:] == theirs
+    array.flush()
+    assert (nodes[2] / "array").read_bytes() == b"AAAA...." + theirs
+    array.close()
+    os.close(file)
     mount.kill()
-    with suppress(OSError):
-        array.close()
-    with suppress(OSError):
-        os.close(file)
 
 
 @pytest.mark.parametrize("size", [0, 300, 200_000])

@@ -1,4 +1,4 @@
-//! Three ranks fill every third row of one file, by `pwrite` or through a mapping.
+//! Three ranks fill every third row of one file by `pwrite`.
 //!
 //! Oracle: no rank changes the bytes of another, so no outage may fail a call or lose a row.
 
@@ -16,20 +16,19 @@ use super::link::LinkState;
 use crate::faults::repair_all;
 
 const UNSTAGED: OpenMode = OpenMode { staged: false, ..WRITE };
-const RANKS: usize = 3;
-const ROW_BYTES: usize = 24;
-const PAGE_BYTES: usize = 4096;
+pub const RANKS: usize = 3;
+pub const ROW_BYTES: usize = 24;
 /// Longer than a session, and than two calls wait.
-const OUTAGE: Duration = Duration::from_secs(100);
+pub const OUTAGE: Duration = Duration::from_secs(100);
 
 pub struct Table<'a> {
     job: &'a Job,
     inode: InodeId,
-    rows: usize,
-    files: Vec<SimFile<'a>>,
+    pub rows: usize,
+    pub files: Vec<SimFile<'a>>,
 }
 
-fn value(row: usize, pass: u64) -> u8 {
+pub fn value(row: usize, pass: u64) -> u8 {
     ((row as u64 + pass) % 255 + 1) as u8
 }
 
@@ -77,33 +76,10 @@ impl Table<'_> {
         self.files[rank].write((row * ROW_BYTES) as u64, &[value(row, pass); ROW_BYTES]).await
     }
 
-    async fn check(&self, pass: u64) -> Result<(), FsError> {
+    pub async fn check(&self, pass: u64) -> Result<(), FsError> {
         let expected = (0..self.rows).flat_map(|row| [value(row, pass); ROW_BYTES]);
         assert!(read_file(&self.job.observer, self.inode).await?.into_iter().eq(expected), "a row is wrong");
         Ok(())
-    }
-
-    /// The pages of each rank's kernel, after the rank has stored its rows in them.
-    async fn fill_mappings(&self, pass: u64) -> Vec<Vec<u8>> {
-        let mut mappings = Vec::new();
-        for (rank, file) in self.files.iter().enumerate() {
-            let mut pages = file.read_pages(0, self.rows * ROW_BYTES).await.unwrap().to_vec();
-            for (row, bytes) in pages.chunks_mut(ROW_BYTES).enumerate().skip(rank).step_by(RANKS) {
-                bytes.fill(value(row, pass));
-            }
-            mappings.push(pages);
-        }
-        mappings
-    }
-
-    async fn sync_mappings(&self, mappings: &[Vec<u8>]) {
-        let msync = |rank: usize| async move {
-            for (number, page) in mappings[rank].chunks(PAGE_BYTES).enumerate() {
-                self.files[rank].write_pages((number * PAGE_BYTES) as u64, page).await?;
-            }
-            self.files[rank].sync().await
-        };
-        try_join_all((0..RANKS).map(msync)).await.expect("every rank keeps its mapped rows");
     }
 
     pub async fn close(self) {
@@ -119,26 +95,6 @@ pub async fn count_requests(job: &Job) {
     let each = (requests() - before) as f64 / table.rows as f64;
     eprintln!("{each:.3} requests for each row");
     assert!(each < 0.1, "{each} requests for each row");
-}
-
-pub async fn sync_mappings_in_outages(job: &Job) {
-    let table = Table::open(job, 1024).await;
-    for cut_off in job.machines.iter().map(Some).chain([None]) {
-        let pass = job.unique();
-        let mappings = table.fill_mappings(pass).await;
-        match cut_off {
-            Some(machine) => machine.link.set(LinkState::Down),
-            None => job.world.nodes().into_iter().for_each(|node| job.world.crash(node)),
-        }
-        sleep(Duration::from_secs(5)).await;
-        let repair = async {
-            sleep(OUTAGE).await;
-            job.machines.iter().for_each(|machine| machine.link.set(LinkState::Up));
-            repair_all(&job.world).await;
-        };
-        futures::join!(table.sync_mappings(&mappings), repair);
-        table.check(pass).await.unwrap();
-    }
 }
 
 /// A rank is cut off and loses its lease. It then overwrites a row that another has synced since.
@@ -189,5 +145,42 @@ pub async fn write_beside_a_silent_rank(job: &Job) {
         file.close().await.unwrap();
         let expected = (1..=4).flat_map(|row| [row; 20_000]);
         assert!(read_file(&job.observer, inode).await.unwrap().into_iter().eq(expected), "a row is wrong");
+    }
+}
+
+/// The leader that has seen the silent rank's session end is gone, or has waited long ago.
+pub async fn write_beside_a_forgotten_rank(job: &Job) {
+    let [silent, other, _] = &job.machines[..] else { unreachable!("a job has three machines") };
+    let long = Duration::from_secs(700);
+    for (before, after) in [(OUTAGE, Duration::ZERO), (Duration::ZERO, long)] {
+        let mut files = Vec::new();
+        for (row_bytes, has_header) in [(10, false), (10, true), (20_000, false), (20_000, true)] {
+            let file = SimFile::open(silent, job.shared_file().await, UNSTAGED).await.unwrap();
+            if has_header {
+                file.write(0, &vec![9; row_bytes]).await.unwrap();
+                file.sync().await.unwrap();
+            }
+            file.write(0, &vec![1; row_bytes]).await.unwrap();
+            files.push((file, row_bytes));
+        }
+        silent.link.set(LinkState::Down);
+        sleep(before).await;
+        for (row, append) in [(1, false), (2, true), (3, true)] {
+            job.world.nodes().into_iter().for_each(|node| job.world.crash(node));
+            repair_all(&job.world).await;
+            sleep(if row == 1 { after } else { Duration::ZERO }).await;
+            for (file, row_bytes) in &files {
+                let file = SimFile::open(other, file.inode, OpenMode { append, ..UNSTAGED }).await.unwrap();
+                file.write((usize::from(row) * row_bytes) as u64, &vec![row + 1; *row_bytes]).await.unwrap();
+                file.close().await.unwrap();
+            }
+        }
+        silent.link.set(LinkState::Up);
+        for (file, row_bytes) in files {
+            file.sync().await.expect("nobody has changed the silent rank's row");
+            let expected = (1..=4).flat_map(|row| vec![row; row_bytes]);
+            assert!(read_file(&job.observer, file.inode).await.unwrap().into_iter().eq(expected), "a row is wrong");
+            file.close().await.unwrap();
+        }
     }
 }

@@ -290,7 +290,6 @@ impl Packer {
         }
         commit.segments.sort_by_key(|s| s.id);
         commit.segments.dedup_by_key(|s| s.id);
-        let has_segments = !commit.segments.is_empty();
         let is_logged = object.is_some();
         if sent.is_empty() {
             return Vec::new();
@@ -298,8 +297,11 @@ impl Packer {
         match self.metadata.commit(OutgoingCommit { commit, object, guards, senders }).await {
             Err(error) if is_logged && error == FsError::user(Errno::EBUSY) => return sent,
             Ok(results) if results.len() == sent.len() => {
-                let own =
-                    sent.iter().flat_map(|(item, _)| &item.prepared.blocks).filter_map(|block| block.swap_claim(None));
+                // The shard leaves the segments of a file whose guard has failed to its client.
+                let taken = sent.iter().zip(&results).filter(|(_, result)| **result != Err(Errno::ESTALE));
+                let taken = Vec::from_iter(taken.map(|((item, _), _)| &item.prepared));
+                let has_segments = taken.iter().any(|prepared| !prepared.commit.content.extents().is_empty());
+                let own = taken.iter().flat_map(|prepared| &prepared.blocks).filter_map(|block| block.swap_claim(None));
                 own.chain(shared.take_if(|_| has_segments)).for_each(SegmentClaim::confirm);
                 for ((item, packed), result) in sent.into_iter().zip(results) {
                     item.finish_with_result(result, packed);

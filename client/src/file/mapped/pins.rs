@@ -26,7 +26,7 @@ const FAULT_WAIT_MAX: Duration = Duration::from_secs(1);
 
 impl Files {
     /// Keeps the pins of a file up to date until it is closed.
-    pub(super) fn start_pinning(self: &Arc<Self>, file: &Arc<OpenFile>) {
+    pub(in crate::file) fn start_pinning(self: &Arc<Self>, file: &Arc<OpenFile>) {
         file.pinned.get_or_init(|| {
             *file.stores_checked.lock() = Some(BootInstant::now());
             let holder = self.last_handle.fetch_add(1, Ordering::Relaxed) + 1;

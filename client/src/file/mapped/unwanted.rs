@@ -18,7 +18,7 @@ pub struct UnwantedPages {
 
 pub(super) enum Unwanted {
     /// They differ from the file. Their base stays, because another write may be on its way.
-    Merged(FileRange),
+    Merged(Arc<PageCopy>),
     /// Their copy is evicted.
     Copied(Arc<PageCopy>),
     /// All pages, because the file has too many bases.
@@ -35,8 +35,7 @@ impl UnwantedPages {
     /// `None` for the whole file.
     pub fn range(&self) -> Option<FileRange> {
         match &self.pages {
-            Unwanted::Merged(range) => Some(*range),
-            Unwanted::Copied(copy) => Some(copy.range()),
+            Unwanted::Merged(copy) | Unwanted::Copied(copy) => Some(copy.range()),
             Unwanted::Scattered | Unwanted::Before(_) => None,
         }
     }
@@ -44,7 +43,7 @@ impl UnwantedPages {
     /// Call it when the kernel has dropped the pages.
     pub fn forget(self) {
         self.file.with(|state| match &self.pages {
-            Unwanted::Merged(_) => {}
+            Unwanted::Merged(copy) => state.unsave_page_copy(copy),
             Unwanted::Copied(copy) => state.forget_page_copy(copy),
             Unwanted::Scattered => state.end_purge_of_bases(),
             Unwanted::Before(version) => state.note_pages_dropped(*version),

@@ -57,8 +57,8 @@ impl Files {
         let RecallNeed::Write(wanted) = recall.need else {
             let is_due =
                 |state: &FileState| recall.need == RecallNeed::ReadByWriter || !state.is_hidden(Instant::now());
-            // After a failure each reader would wait for another one.
-            if file.query(|state| is_due(state) && !state.is_failing()) {
+            // After a failure each reader would wait for another one. A rebase is a reader itself.
+            if file.query(|state| is_due(state) && !state.is_failing() && !state.needs_rebase()) {
                 if self.commit_waits_for_store(&file).await {
                     return postponed;
                 }

@@ -16,7 +16,7 @@ use pando_types::{Attr, FileRange, Timestamp};
 
 use crate::file::handle::HandleId;
 use crate::file::state::FileState;
-use crate::file::state::page_bases::PageBase;
+use crate::file::state::base_map::PageBase;
 use crate::file::state::pending::PendingChange;
 use crate::file::state::phase::UnfinishedAppend;
 use crate::memory::budget::MemoryGrant;
@@ -31,10 +31,10 @@ const PIECE_TIME_MAX: Duration = Duration::from_millis(50);
 impl FileState {
     /// Records a write at the end of the file.
     pub(crate) fn append(&mut self, data: &[u8], grant: MemoryGrant, now: Timestamp, kill_privileges: bool) {
+        self.note_written(self.size(), data);
         self.dirty.write(self.size(), data, grant);
         self.pending.append(data.len() as u64, now, kill_privileges);
-        self.note_written(self.size(), data);
-        self.change_page_base(FileRange::between(self.size() - data.len() as u64, self.size()), PageBase::Current);
+        self.note_own_change(FileRange::between(self.size() - data.len() as u64, self.size()), PageBase::Current);
         self.failures.is_current = false;
     }
 

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::file::receipt::CommitReceipt;
 use crate::file::state::FileState;
+use crate::file::state::base_map::BaseRole;
 use crate::file::state::dirty::{ByteRun, Page};
 use crate::file::state::pending::PendingChange;
 use crate::file::state::phase::{AcceptedAppend, ActiveCommit, CommitPhase, WrittenText};
@@ -138,6 +139,8 @@ impl FileState {
     pub(crate) fn forget_changed_parts(&mut self) {
         self.dirty.changed.clear();
         self.sealed.changed.clear();
+        self.take_changed_bases(BaseRole::KernelPages);
+        self.take_changed_bases(BaseRole::UncommittedBytes);
     }
 
     /// Call it when a block has left the memory. Its buffers are free after this step.
@@ -215,7 +218,8 @@ impl FileState {
                         block.mark_commit_sent();
                     }
                 }
-                self.active = Some(ActiveCommit { pending, sequence, phase: CommitPhase::Unanswered(receipt) });
+                let phase = CommitPhase::Unanswered(receipt);
+                self.active = Some(ActiveCommit { pending, sequence, page_pieces: None, phase });
                 self.pending = header.pending;
             }
             (Some((unsent, _)), None) => {

@@ -182,7 +182,8 @@ impl FileState {
         let mut commit = self.file_commit(&pending, inline);
         commit.base = self.required_version(&pending).or(commit.base);
         let guard = self.guard_of(&pending);
-        self.active = Some(ActiveCommit { pending, sequence, phase: CommitPhase::Prepared });
+        let page_pieces = Some(if self.has_replaced_content() { pieces.clone() } else { Vec::new() });
+        self.active = Some(ActiveCommit { pending, sequence, page_pieces, phase: CommitPhase::Prepared });
         Some(PreparedCommit { commit, pieces, blocks, fence: self.fence(), guard })
     }
 
@@ -301,6 +302,10 @@ impl FileState {
     fn finish(&mut self, active: &ActiveCommit, attr: Attr) {
         self.commit_page_bases(attr.version, active);
         self.sealed.remove_blocks(active.sequence);
+        match &active.page_pieces {
+            Some(pieces) => self.commit_replaced_content(pieces),
+            None => self.forget_replaced_content(),
+        }
         self.advance_base_by_commit(attr.version);
         self.set_committed(&active.pending, attr);
         self.events.push(LossEvent::Committed { is_clean: self.is_clean() });

@@ -192,14 +192,16 @@ impl FileState {
         self.is_replacing() && !(is_old && self.lease.text == WrittenText::WholeLines)
     }
 
-    pub(super) fn note_written(&mut self, end: u64, data: &[u8]) {
-        self.lease.write_end = end;
+    /// Call it before the write.
+    pub(super) fn note_written(&mut self, offset: u64, data: &[u8]) {
+        self.lease.write_end = offset + data.len() as u64;
         if self.lease.text == WrittenText::NoLog || !self.is_replacing() {
             return;
         }
+        let leaves_hole = offset > self.size();
         // A progress bar begins each of its states with a carriage return.
         self.lease.text = match data {
-            _ if data.len() > LOG_WRITE_BYTES_MAX || data.contains(&0) => WrittenText::NoLog,
+            _ if leaves_hole || data.len() > LOG_WRITE_BYTES_MAX || data.contains(&0) => WrittenText::NoLog,
             [.., b'\n' | b'\r'] | [b'\r', ..] => WrittenText::WholeLines,
             _ => WrittenText::OpenLine,
         };

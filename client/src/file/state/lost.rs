@@ -57,6 +57,7 @@ impl FileState {
         self.record_ranges(ranges, error);
         self.dirty.clear();
         self.sealed.clear();
+        self.forget_replaced_content();
         self.content.forget(self.attr.version);
         self.changed = None;
         self.version_at_close = None;

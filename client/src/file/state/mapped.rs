@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use pando_types::{FileRange, SegmentId};
 
-use crate::file::state::page_bases::{MappedPages, PageBase};
-use crate::file::state::page_copies::{PageCopies, PageCopy};
+use crate::file::state::base_map::{BaseRole, PageBase};
+use crate::file::state::page_bases::MappedPages;
+use crate::file::state::page_copies::{PageCopies, PageCopy, SavedRoom};
 use crate::file::state::phase::ActiveCommit;
 use crate::file::state::sealed::BlockPiece;
 use crate::file::state::{ByteSource, FileState, MissingPage};
@@ -43,19 +44,72 @@ impl FileState {
         }
     }
 
+    /// Takes a copy of what the bases of its range have, which saves their pin and their read.
+    pub(crate) fn cache_page_bases(&mut self, copy: Arc<PageCopy>) {
+        if let Some(mapped) = &mut self.mapped {
+            mapped.cache(copy);
+        }
+    }
+
+    /// Records a call that changes the file and the kernel's pages alike.
+    pub(super) fn note_own_change(&mut self, range: FileRange, base: PageBase) {
+        if let Some(mapped) = &mut self.mapped {
+            mapped.set(range, base);
+            mapped.replaced.remove(range);
+            mapped.own_changes += 1;
+        }
+    }
+
+    /// Takes a base that a predecessor has saved.
+    pub(crate) fn inherit_base(&mut self, role: BaseRole, range: FileRange, base: PageBase) {
+        // The other bytes were committed just before a crash, or were never accepted.
+        let buffered = self.buffered_in(range).to_file_ranges();
+        let Some(mapped) = &mut self.mapped else { return };
+        match (role, base) {
+            (BaseRole::KernelPages, PageBase::Current) => {
+                mapped.bases.remove(range);
+                mapped.saved.remove(range);
+                buffered.into_iter().for_each(|range| mapped.set(range, PageBase::Current));
+            }
+            (BaseRole::KernelPages, base) => mapped.set(range, base),
+            (BaseRole::UncommittedBytes, base) => {
+                buffered.into_iter().for_each(|range| mapped.replaced.set(range, base.clone()));
+            }
+        }
+    }
+
+    /// The starts of the bases that a successor must learn anew, with their present ends.
+    pub(crate) fn take_changed_bases(&mut self, role: BaseRole) -> Vec<(u64, Option<(u64, PageBase)>)> {
+        let Some(mapped) = &mut self.mapped else { return Vec::new() };
+        match role {
+            BaseRole::KernelPages => mapped.saved.take_changes(),
+            BaseRole::UncommittedBytes => mapped.replaced.take_changes(),
+        }
+    }
+
+    /// The bases in a range without the copies that only save a read, ascending.
+    pub(crate) fn saved_bases(&self, range: FileRange) -> Vec<(FileRange, PageBase)> {
+        self.mapped.as_ref().map(|mapped| mapped.saved.within(range)).unwrap_or_default()
+    }
+
+    pub(crate) fn take_room_to_save(&self, bytes: u64) -> Option<SavedRoom> {
+        self.mapped.as_ref()?.copies.take_room_to_save(bytes)
+    }
+
     /// The known bases in a range, ascending.
     pub(crate) fn page_bases(&self, range: FileRange) -> Vec<(FileRange, PageBase)> {
-        self.mapped.as_ref().map(|mapped| mapped.within(range)).unwrap_or_default()
+        self.mapped.as_ref().map(|mapped| mapped.bases.within(range)).unwrap_or_default()
     }
 
     /// Frees a copy whose pages the kernel has dropped, except where it has read them again.
     pub(crate) fn forget_page_copy(&mut self, copy: &Arc<PageCopy>) {
-        let Some(mapped) = &mut self.mapped else { return };
-        for (range, base) in mapped.within(copy.range()) {
-            if matches!(&base, PageBase::Copied(other) if Arc::ptr_eq(other, copy)) {
-                mapped.remove(range);
-            }
-        }
+        self.mapped.iter_mut().for_each(|mapped| mapped.bases.remove_copy(copy));
+        self.unsave_page_copy(copy);
+    }
+
+    /// The same, only for a successor.
+    pub(crate) fn unsave_page_copy(&mut self, copy: &Arc<PageCopy>) {
+        self.mapped.iter_mut().for_each(|mapped| mapped.saved.remove_copy(copy));
     }
 
     /// Returns true if the kernel must now drop all pages.
@@ -91,8 +145,16 @@ impl FileState {
         self.mapped.as_ref().map_or(0, |mapped| mapped.own_version)
     }
 
+    /// Whether the bases that only a failure makes needed are pinned too. A file without another
+    /// writer costs no request for them.
+    pub(crate) fn pins_all_bases(&self) -> bool {
+        self.is_shared() || self.may_have_stale_pages()
+    }
+
     pub(crate) fn base_segments(&self) -> BTreeSet<SegmentId> {
-        self.mapped.as_ref().map(|mapped| mapped.segments()).unwrap_or_default()
+        let Some(mapped) = &self.mapped else { return BTreeSet::new() };
+        let for_failures = [&mapped.saved, &mapped.replaced].into_iter().filter(|_| self.pins_all_bases());
+        for_failures.chain([&mapped.bases]).flat_map(|map| map.segments()).collect()
     }
 
     pub(crate) fn has_mapped_pages(&self) -> bool {
@@ -118,11 +180,8 @@ impl FileState {
             }
         }
         for piece in pieces {
-            for (range, base) in mapped.within(FileRange { offset: piece.offset, length: piece.length }) {
-                if matches!(base, PageBase::Current) {
-                    self.settle_base(&mut mapped, range);
-                }
-            }
+            let current = mapped.current_ranges(FileRange { offset: piece.offset, length: piece.length });
+            current.to_file_ranges().into_iter().for_each(|range| self.settle_base(&mut mapped, range));
         }
         self.mapped = Some(mapped);
     }
@@ -133,14 +192,15 @@ impl FileState {
         while at < range.end() {
             let Ok((source, to)) = self.source(at, range.end()) else { unreachable!("the range is sealed") };
             if let ByteSource::Sealed(piece) = source {
-                mapped.set(FileRange::between(at, to), self.base_of(&piece, &mapped.copies));
+                let base = self.base_of(&piece, &mapped.copies);
+                mapped.replace_current(FileRange::between(at, to), &base);
             }
             at = to;
         }
     }
 
     /// A block in memory may have gone into the inode or the log, where nothing keeps it.
-    fn base_of(&self, piece: &BlockPiece, copies: &Arc<PageCopies>) -> PageBase {
+    pub(super) fn base_of(&self, piece: &BlockPiece, copies: &Arc<PageCopies>) -> PageBase {
         match piece.block.bytes(piece.at, piece.length) {
             Some(parts) => PageBase::Copied(copies.copy(self.inode, piece.offset, &parts.concat())),
             None => PageBase::Stored(piece.extent(piece.block.location().expect("a block is in memory or stored"))),

@@ -4,34 +4,28 @@
 //! by the program; the others may have been changed by other clients since.
 //! Not here: following the file (`mapped.rs`), reading and merging pages (`file/mapped.rs`).
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use pando_types::{Extent, FileRange, RangeSet, SegmentId};
+use pando_types::{FileRange, RangeSet};
 
+use crate::file::state::base_map::{BASES_MAX, BaseMap, PageBase};
 use crate::file::state::page_copies::{PageCopies, PageCopy};
 
-/// The most ranges with a base, at about 100 bytes each.
-const BASES_MAX: usize = 256 << 10;
 /// A purge begins with this many, which cover 8 GiB of random page faults. Its writes add more.
 const PURGED_BASES_MIN: usize = BASES_MAX / 4;
-
-/// Where the earlier content of some pages is.
-#[derive(Clone)]
-pub(crate) enum PageBase {
-    Zeros,
-    Copied(Arc<PageCopy>),
-    /// In a pinned segment. The extent may be larger than the range.
-    Stored(Extent),
-    /// In this client's uncommitted changes, so the file still has it.
-    Current,
-}
+/// A copy is saved in pieces, because a change of a piece saves its rest again.
+const SAVED_COPY_BYTES_MAX: u64 = 15 << 10;
 
 pub(super) struct MappedPages {
-    /// The end and the base of each range, by its start.
-    bases: BTreeMap<u64, (u64, PageBase)>,
-    /// How many of these ranges lie in each segment.
-    segments: BTreeMap<SegmentId, usize>,
+    pub(super) bases: BaseMap,
+    /// The same for a successor, without the copies that only save a read.
+    pub(super) saved: BaseMap,
+    /// The committed content beneath the uncommitted bytes of pages (`rebase.rs`).
+    pub(super) replaced: BaseMap,
+    /// Counts the changes of the content by programs on this client.
+    pub(super) own_changes: u64,
+    /// The shard has refused the uncommitted bytes, because another client has written among them.
+    pub(super) needs_rebase: bool,
     /// While the kernel drops all pages: the ranges that have got a base since it began.
     renewed: Option<RangeSet>,
     pub(super) copies: Arc<PageCopies>,
@@ -41,37 +35,19 @@ pub(super) struct MappedPages {
     pub(super) shown_version: u64,
 }
 
-impl PageBase {
-    pub(crate) fn segment(&self) -> Option<SegmentId> {
-        if let PageBase::Stored(extent) = self { Some(extent.segment) } else { None }
-    }
-
-    fn continues(&self, next: &PageBase) -> bool {
-        match (self, next) {
-            (PageBase::Zeros, PageBase::Zeros) | (PageBase::Current, PageBase::Current) => true,
-            (PageBase::Stored(one), PageBase::Stored(other)) => {
-                let position = |extent: &Extent| extent.segment_offset.wrapping_sub(extent.offset);
-                one.segment == other.segment && position(one) == position(other)
-            }
-            _ => false,
-        }
-    }
-}
-
 impl MappedPages {
     pub(super) fn new(version: u64, copies: Arc<PageCopies>) -> MappedPages {
         MappedPages {
-            bases: BTreeMap::new(),
-            segments: BTreeMap::new(),
+            bases: BaseMap::default(),
+            saved: BaseMap::with_change_list(),
+            replaced: BaseMap::with_change_list(),
+            own_changes: 0,
+            needs_rebase: false,
             renewed: None,
             copies,
             own_version: version,
             shown_version: version,
         }
-    }
-
-    pub(super) fn segments(&self) -> BTreeSet<SegmentId> {
-        self.segments.keys().copied().collect()
     }
 
     pub(super) fn begin_purge(&mut self) -> bool {
@@ -86,69 +62,59 @@ impl MappedPages {
         let renewed = self.renewed.take().expect("the purge has begun");
         let mut at = 0;
         for (start, end) in renewed.iter().chain([(u64::MAX, u64::MAX)]) {
-            if at < start {
-                self.remove(FileRange::between(at, start));
-            }
+            self.bases.remove(FileRange::between(at, start));
+            self.saved.remove(FileRange::between(at, start));
             at = end;
         }
     }
 
-    fn insert(&mut self, start: u64, end: u64, base: PageBase) {
-        if let Some(segment) = base.segment() {
-            *self.segments.entry(segment).or_default() += 1;
-        }
-        self.bases.insert(start, (end, base));
-    }
-
-    fn take(&mut self, start: u64) -> (u64, PageBase) {
-        let (end, base) = self.bases.remove(&start).expect("the range was just found");
-        if let Some(segment) = base.segment() {
-            let count = self.segments.get_mut(&segment).expect("each stored range is counted");
-            *count -= 1;
-            if *count == 0 {
-                self.segments.remove(&segment);
-            }
-        }
-        (end, base)
-    }
-
-    pub(super) fn within(&self, range: FileRange) -> Vec<(FileRange, PageBase)> {
-        let below = self.bases.range(..range.end()).rev().take_while(|(_, (end, _))| *end > range.offset);
-        let clip = |start: u64, end: u64| FileRange::between(start.max(range.offset), end.min(range.end()));
-        let mut bases: Vec<_> = below.map(|(start, (end, base))| (clip(*start, *end), base.clone())).collect();
-        bases.reverse();
-        bases
-    }
-
-    pub(super) fn remove(&mut self, range: FileRange) {
-        while let Some((&start, (end, _))) = self.bases.range(..range.end()).next_back()
-            && *end > range.offset
-        {
-            let (end, base) = self.take(start);
-            if end > range.end() {
-                self.insert(range.end(), end, base.clone());
-            }
-            if start < range.offset {
-                self.insert(start, range.offset, base);
-            }
+    fn note_renewed(&mut self, range: FileRange) {
+        if let Some(renewed) = self.renewed.as_mut().filter(|renewed| renewed.len() < BASES_MAX) {
+            renewed.insert(range.offset, range.end());
         }
     }
 
     pub(super) fn set(&mut self, range: FileRange, base: PageBase) {
-        if range.length == 0 {
-            return;
+        self.note_renewed(range);
+        self.save(range, &base);
+        self.bases.set(range, base);
+    }
+
+    /// Takes a copy of what the bases of its range have.
+    pub(super) fn cache(&mut self, copy: Arc<PageCopy>) {
+        self.note_renewed(copy.range());
+        self.bases.set(copy.range(), PageBase::Copied(copy));
+    }
+
+    fn save(&mut self, range: FileRange, base: &PageBase) {
+        if !matches!(base, PageBase::Copied(_)) {
+            return self.saved.set(range, base.clone());
         }
-        self.remove(range);
-        let has_room = self.bases.len() < BASES_MAX;
-        if let Some(renewed) = self.renewed.as_mut().filter(|renewed| renewed.len() < BASES_MAX) {
-            renewed.insert(range.offset, range.end());
-        }
-        match self.bases.range_mut(..range.offset).next_back() {
-            Some((_, (end, last))) if *end == range.offset && last.continues(&base) => *end = range.end(),
-            _ if has_room => self.insert(range.offset, range.end(), base),
-            _ => {}
+        for start in (range.offset..range.end()).step_by(SAVED_COPY_BYTES_MAX as usize) {
+            self.saved.set(FileRange::between(start, range.end().min(start + SAVED_COPY_BYTES_MAX)), base.clone());
         }
     }
+
+    /// The parts of a range whose base is the uncommitted content, here or for a successor.
+    pub(super) fn current_ranges(&self, range: FileRange) -> RangeSet {
+        let ranges = [&self.bases, &self.saved].into_iter().flat_map(|map| map.ranges_where(range, is_current));
+        ranges.map(|range| (range.offset, range.end())).collect()
+    }
+
+    /// Gives those parts a base that has the same bytes, and lasts.
+    pub(super) fn replace_current(&mut self, range: FileRange, base: &PageBase) {
+        for range in self.saved.ranges_where(range, is_current) {
+            self.save(range, base);
+        }
+        for range in self.bases.ranges_where(range, is_current) {
+            self.note_renewed(range);
+            self.bases.set(range, base.clone());
+        }
+    }
+}
+
+fn is_current(base: &PageBase) -> bool {
+    matches!(base, PageBase::Current)
 }
 
 #[cfg(test)]
@@ -167,6 +133,8 @@ mod tests {
         assert!(mapped.begin_purge() && !mapped.begin_purge());
         mapped.set(page(7), PageBase::Zeros);
         mapped.end_purge();
-        assert_eq!(Vec::from_iter(mapped.within(FileRange::ALL).into_iter().map(|(range, _)| range)), [page(7)]);
+        for map in [mapped.bases, mapped.saved] {
+            assert_eq!(map.ranges_where(FileRange::ALL, |_| true), [page(7)]);
+        }
     }
 }

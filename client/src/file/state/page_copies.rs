@@ -16,12 +16,14 @@ use crate::memory::budget::{Budget, MemoryGrant, Purpose};
 const SHARES: u64 = 8;
 /// What the records of a copy cost.
 const RECORD_BYTES: u64 = 256;
+/// The most that the bases of all files take of the mount's saved state, which has 2 GiB.
+const SAVED_BYTES_MAX: u64 = 128 << 20;
 
 /// The bytes of some pages, from `offset` on.
 pub(crate) struct PageCopy {
     pub(crate) inode: InodeId,
     pub(crate) offset: u64,
-    pub(crate) bytes: Vec<u8>,
+    bytes: Vec<u8>,
     /// Set if the copy counts in the first share.
     owner: Option<Arc<PageCopies>>,
     _grant: Option<MemoryGrant>,
@@ -34,6 +36,19 @@ pub(crate) struct PageCopies {
     /// The second share, with the oldest copy first.
     evictable: Mutex<VecDeque<(u64, Weak<PageCopy>)>>,
     evictable_bytes: AtomicU64,
+    saved_bytes: Arc<AtomicU64>,
+}
+
+/// Counts the record of a base until it is dropped.
+pub(crate) struct SavedRoom {
+    bytes: u64,
+    total: Arc<AtomicU64>,
+}
+
+impl Drop for SavedRoom {
+    fn drop(&mut self) {
+        self.total.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
 }
 
 fn weight(bytes: &[u8]) -> u64 {
@@ -43,6 +58,10 @@ fn weight(bytes: &[u8]) -> u64 {
 impl PageCopy {
     pub(crate) fn range(&self) -> FileRange {
         FileRange { offset: self.offset, length: self.bytes.len() as u64 }
+    }
+
+    pub(crate) fn bytes_of(&self, range: FileRange) -> &[u8] {
+        &self.bytes[(range.offset - self.offset) as usize..][..range.length as usize]
     }
 }
 
@@ -56,7 +75,22 @@ impl Drop for PageCopy {
 
 impl PageCopies {
     pub(crate) fn new(budget: Arc<Budget>) -> Arc<PageCopies> {
-        Arc::new(PageCopies { budget, lasting_bytes: 0.into(), evictable: Mutex::default(), evictable_bytes: 0.into() })
+        Arc::new(PageCopies {
+            budget,
+            lasting_bytes: 0.into(),
+            evictable: Mutex::default(),
+            evictable_bytes: 0.into(),
+            saved_bytes: Arc::default(),
+        })
+    }
+
+    /// Room for the record of a base with this many copied bytes.
+    pub(super) fn take_room_to_save(&self, copied_bytes: u64) -> Option<SavedRoom> {
+        let room = SavedRoom { bytes: copied_bytes + RECORD_BYTES, total: self.saved_bytes.clone() };
+        let before = self.saved_bytes.fetch_add(room.bytes, Ordering::Relaxed);
+        // Copies leave half to the other bases, of which each record covers far more pages.
+        let limit = if copied_bytes > 0 { SAVED_BYTES_MAX / 2 } else { SAVED_BYTES_MAX };
+        (before + room.bytes <= limit).then_some(room)
     }
 
     fn share(&self) -> u64 {

@@ -8,12 +8,15 @@ use serde::{Deserialize, Serialize};
 use crate::file::handle::HandleId;
 use crate::file::receipt::CommitReceipt;
 use crate::file::state::pending::PendingChange;
+use crate::file::state::sealed::BlockPiece;
 
 /// A prepared commit whose result has not been applied yet.
 pub(super) struct ActiveCommit {
     pub(super) pending: PendingChange,
     /// The sequence number of the last block in the commit.
     pub(super) sequence: u64,
+    /// Its pieces, if some are of mapped pages. Later blocks may hide them. A successor has `None`.
+    pub(super) page_pieces: Option<Vec<BlockPiece>>,
     pub(super) phase: CommitPhase,
 }
 

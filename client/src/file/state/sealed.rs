@@ -282,7 +282,7 @@ impl BlockPiece {
         self.offset + self.length
     }
 
-    fn clip(&self, from: u64, to: u64) -> Option<BlockPiece> {
+    pub(super) fn clip(&self, from: u64, to: u64) -> Option<BlockPiece> {
         let (start, end) = (self.offset.max(from), self.end().min(to));
         let at = self.at + start.saturating_sub(self.offset);
         (start < end).then(|| BlockPiece { offset: start, length: end - start, block: self.block.clone(), at })

@@ -136,3 +136,16 @@ fn appends_share_one_record_and_conflict_only_beyond_the_old_end() {
     assert!(write_inline(&mut world, file, 9, before, version).is_ok());
     world.fsck();
 }
+
+#[test]
+fn segment_of_a_refused_file_can_be_committed_with_a_later_guard() {
+    let mut world = World::new();
+    let file = world.file(ROOT, "shared");
+    let before = world.write(file, &[(0, 100)]).version;
+    let overwritten = write(&mut world, file, 0, before, true).unwrap();
+    world.session = world.open_session();
+    let commit = ten_bytes(&mut world, file, 5);
+    let mut commit_since = |since| run(&mut world, commit.clone(), WriteGuard { since: Some(since), is_shared: true });
+    assert_eq!([before, overwritten].map(&mut commit_since), [Err(Errno::ESTALE), Ok(overwritten + 1)]);
+    world.fsck();
+}

@@ -78,10 +78,26 @@ pub(super) fn commit_files<V: View>(
             Err(other) => return Err(other),
         });
     }
-    for new in &commit.segments {
+    let left = segments_left_to_client(commit, &results);
+    for new in commit.segments.iter().filter(|new| !left.contains(&new.id)) {
         segments::add(txn, new.id, new.length, live.remove(&new.id).unwrap_or(0));
     }
     Ok(Reply::Committed(results))
+}
+
+/// The uploaded segments that only files with a failed guard name. Their client may merge its
+/// changes with the later ones, and commit these segments then.
+fn segments_left_to_client(commit: &Commit, results: &[Result<Attr, Errno>]) -> BTreeSet<SegmentId> {
+    let segments_of = |has_failed: bool| {
+        let files =
+            commit.files.iter().zip(results).filter(move |(_, result)| (**result == Err(Errno::ESTALE)) == has_failed);
+        files.flat_map(|(file, _)| file.content.extents()).map(|extent| extent.segment)
+    };
+    let mut left = BTreeSet::from_iter(segments_of(true).filter(|segment| !segment.is_logged()));
+    if !left.is_empty() {
+        left = &left - &segments_of(false).collect();
+    }
+    left
 }
 
 fn charge_and_commit<V: View>(txn: &mut Txn<'_, V>, file: &FileCommit, live: &mut LiveBytes) -> Result<Attr, OpError> {

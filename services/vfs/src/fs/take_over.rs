@@ -109,8 +109,8 @@ impl Vfs {
         Ok(())
     }
 
-    /// Has the kernel write and drop the pages that programs can change. Only the process that has
-    /// served such a page can merge it with the changes of other mounts.
+    /// Has the kernel write and drop the pages that programs can change. A successor may lack the
+    /// earlier content of some, which it needs to merge them with the changes of other mounts.
     pub async fn drop_mapped_pages(&self) {
         self.kernel_cache.drop_unwanted(self.client.mapped_pages()).await;
     }
