@@ -3,8 +3,8 @@
 //! Offsets count the entries of one listing: 1 is after `.`, 2 after `..`, 3 after the first name.
 //! Each page begins after the last name of the previous page, so a name that exists during the
 //! whole listing appears exactly once. A `seekdir` within the current page or the first names is
-//! exact. Elsewhere, entries are read and counted again from the nearest mark. Offset 0
-//! (`rewinddir`) starts a new listing.
+//! exact: if other names follow now, they get unused offsets. Elsewhere, entries are read and
+//! counted again from the nearest mark. Offset 0 (`rewinddir`) starts a new listing.
 //!
 //! Invariants:
 //! - A handle holds at most one page, [`FIRST_NAMES_MAX`] names and [`MARKS_MAX`] marks, and one
@@ -130,8 +130,10 @@ impl OpenDirectories {
 pub(crate) struct OpenDirectory {
     pub(crate) inode: InodeId,
     page: Page,
-    /// As they were first listed.
-    first_names: Vec<FileName>,
+    /// The name after which each index from 1 on continues.
+    first_names: Vec<Option<FileName>>,
+    /// The highest index that the kernel has got.
+    last_index: u64,
     marks: Vec<Mark>,
     plus_entries: usize,
     handle: u64,
@@ -182,6 +184,7 @@ impl OpenDirectory {
             inode,
             page: Page::default(),
             first_names: Vec::new(),
+            last_index: 0,
             marks: vec![Mark::default()],
             plus_entries: PLUS_ENTRIES_FIRST,
             handle: 0,
@@ -218,12 +221,12 @@ impl OpenDirectory {
         }
         let index = offset.max(DOTS) - DOTS;
         let result = self.seek(source, index, plus).await;
-        if result.is_ok() {
+        if let Ok(index) = result {
             self.emit_page(index, plus, emit);
         }
         self.page.fresh_plus = false;
         // If a dot was emitted, this request succeeds, and the next request reports the error.
-        if offset < DOTS { Ok(()) } else { result }
+        if offset < DOTS { Ok(()) } else { result.map(drop) }
     }
 
     /// Like [`OpenDirectory::read`], but without the names. Returns whether `emit` is full.
@@ -236,6 +239,7 @@ impl OpenDirectory {
         if offset == 0 {
             self.page = Page::default();
             self.first_names.clear();
+            self.last_index = 0;
             self.marks.truncate(1);
         }
         [(0, &b"."[..]), (1, b"..")].into_iter().any(|(at, name)| {
@@ -257,34 +261,55 @@ impl OpenDirectory {
                 break;
             }
             count += 1;
-            if self.first_names.len() < FIRST_NAMES_MAX && self.first_names.len() as u64 == next - 1 - DOTS {
-                self.first_names.push(entry.name.clone());
-            }
         }
+        (index + 1..=index + count as u64).for_each(|index| self.note_index(index));
         self.save(index, count);
         for entry in &mut self.page.entries {
             entry.attr = None;
         }
     }
 
-    /// Fetches pages until the current page contains the entry `index` or is the last page.
-    async fn seek(&mut self, source: &impl PageSource, index: u64, plus: bool) -> Result<(), FsError> {
+    /// Records that the kernel may come back with an index of the current page.
+    fn note_index(&mut self, index: u64) {
+        self.last_index = self.last_index.max(index);
+        if self.first_names.len() < FIRST_NAMES_MAX && self.first_names.len() as u64 + 1 == index {
+            self.first_names.push(self.page.mark(index).expect("the page has the index").after);
+        }
+    }
+
+    /// Gives the current page unused indices, if its own stand for other names. Returns its first.
+    fn renumber_changed_page(&mut self) -> u64 {
+        let known = self.first_names.iter().skip(self.page.begin.index as usize);
+        if known.zip(&self.page.entries).any(|(name, entry)| name.as_ref() != Some(&entry.name)) {
+            self.page.begin.index = self.last_index + 1;
+            self.note_index(self.page.begin.index);
+            self.remember(&self.page.begin.clone());
+        }
+        self.page.begin.index
+    }
+
+    /// Fetches pages until the current page contains the entry `index` or is the last page. Returns
+    /// the index that the entry has then.
+    async fn seek(&mut self, source: &impl PageSource, index: u64, plus: bool) -> Result<u64, FsError> {
         let is_usable = |page: &Page| {
             let at_end = page.end && index >= page.end_index() && page.begin.index <= index;
             at_end || (page.contains(index) && (page.fresh_plus || !plus))
         };
-        if is_usable(&self.page) {
-            return Ok(());
+        if is_usable(&self.page) && index <= self.page.end_index() {
+            return Ok(index);
         }
         let mut from = match self.page.mark(index) {
             Some(mark) => mark,
             None => self.nearest_mark(index),
         };
         loop {
-            let wants_plus = plus && from.index == index;
-            self.fetch(source, from, wants_plus).await?;
+            let is_exact = from.index == index;
+            self.fetch(source, from, plus && is_exact).await?;
+            if is_exact {
+                return Ok(self.renumber_changed_page());
+            }
             if is_usable(&self.page) {
-                return Ok(());
+                return Ok(index);
             }
             let next_index = if self.page.contains(index) { index } else { self.page.end_index() };
             from = self.page.mark(next_index).unwrap_or_default();
@@ -320,7 +345,7 @@ impl OpenDirectory {
 
     fn nearest_mark(&self, index: u64) -> Mark {
         if let Some(name) = index.checked_sub(1).and_then(|before| self.first_names.get(before as usize)) {
-            return Mark { index, after: Some(name.clone()) };
+            return Mark { index, after: name.clone() };
         }
         let at = self.marks.partition_point(|m| m.index <= index);
         at.checked_sub(1).and_then(|at| self.marks.get(at)).cloned().unwrap_or_default()

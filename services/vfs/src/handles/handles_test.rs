@@ -166,6 +166,25 @@ async fn seekdir_continues_after_the_entry_with_that_offset() {
 }
 
 #[tokio::test]
+async fn offsets_from_before_and_after_a_second_reading_are_all_exact() {
+    for plus in [false, true] {
+        let directory = filled(3000);
+        let mut reader = Reader::new(100, plus);
+        let first = reader.step(&directory).await;
+        reader.rest(&directory).await;
+        directory.remove_file(&first[15].0);
+        reader.offset = first[10].1;
+        let second = reader.step(&directory).await;
+        assert_eq!(reader.rest(&directory).await.len(), 3000 - 110);
+        for entries in [&second, &first, &second] {
+            reader.offset = entries[20].1;
+            assert_eq!(reader.step(&directory).await[0].0, entries[21].0);
+            reader.rest(&directory).await;
+        }
+    }
+}
+
+#[tokio::test]
 async fn seekdir_into_an_earlier_page_is_exact_after_a_change() {
     for plus in [false, true] {
         let directory = filled(3000);
