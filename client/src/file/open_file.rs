@@ -41,6 +41,8 @@ pub(crate) struct OpenFile {
     pub(crate) pinned: OnceLock<Arc<tokio::sync::Mutex<PinnedSegments>>>,
     /// The leader may not know those pins.
     pub(crate) has_lost_pins: AtomicBool,
+    /// The kernel may have stores from the time of a predecessor, which may have been cut off.
+    pub(super) has_inherited_stores: AtomicBool,
     /// No store into a mapping has waited through another client's change in an earlier silence.
     pub(crate) stores_checked: Mutex<Option<BootInstant>>,
     /// The file has had all writes of other clients at some time after this moment.
@@ -116,6 +118,7 @@ impl OpenFile {
             append_lease: Mutex::default(),
             pinned: OnceLock::new(),
             has_lost_pins: AtomicBool::new(false),
+            has_inherited_stores: AtomicBool::new(false),
             stores_checked: Mutex::default(),
             refreshed: Mutex::default(),
             streams: Mutex::default(),

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures::future::{join_all, try_join_all};
@@ -355,6 +356,7 @@ impl Files {
             }
         });
         records.into_iter().for_each(StateRecord::remove_at_once);
+        file.has_inherited_stores.store(true, Ordering::Release);
         self.start_pinning(file);
         self.pin_committed(file);
     }

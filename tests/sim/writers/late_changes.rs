@@ -29,6 +29,7 @@ pub async fn run_deliveries(job: &Job) {
 
 pub async fn run_mappings(job: &Job) {
     in_a_mapping(job).await;
+    in_a_mapping_of_a_crashed_worker(job).await;
     in_a_recreated_file(job).await;
     in_waiting_pages(job).await;
 }
@@ -163,6 +164,27 @@ async fn in_a_mapping(job: &Job) {
             assert_eq!(read_file(&job.observer, inode).await.unwrap(), expected, "after {pause:?}");
             assert_eq!(synced.is_err(), newer == b"new");
         }
+    }
+}
+
+/// The worker dies during its silence or after it, so its successor has not seen that silence.
+async fn in_a_mapping_of_a_crashed_worker(job: &Job) {
+    let machine = &job.machines[0];
+    for pause in [Duration::ZERO, SILENCE] {
+        let inode = job.shared_file().await;
+        write_elsewhere(job, inode, b"...").await;
+        let mapper = SimFile::open(machine, inode, UNSTAGED).await.unwrap();
+        mapper.read_pages(0, 4096).await.unwrap();
+        machine.link.set(LinkState::Down);
+        sleep(SILENCE).await;
+        write_elsewhere(job, inode, b"new").await;
+        machine.link.set(LinkState::Up);
+        sleep(pause).await;
+        machine.crash(Duration::ZERO).await;
+        sleep(SILENCE).await;
+        mapper.write_pages(0, b".o.").await.unwrap_err();
+        mapper.close().await.ok();
+        assert_eq!(read_file(&job.observer, inode).await.unwrap(), b"new");
     }
 }
 

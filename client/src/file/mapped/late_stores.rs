@@ -3,6 +3,8 @@
 //! The kernel reports a store only when it writes the page, so its time is unknown.
 //! Invariant: such a store never replaces a byte that another client has changed meanwhile.
 
+use std::sync::atomic::Ordering;
+
 use pando_metaclient::BootInstant;
 use pando_types::limits::FILE_BYTES_MAX;
 use pando_types::request::{CheckUnchanged, FileIntent, ShareFile};
@@ -13,10 +15,16 @@ use crate::file::handle::HandleId;
 use crate::file::open_file::OpenFile;
 use crate::file::state::FileState;
 
+fn note_stores_checked(file: &OpenFile, at: BootInstant) {
+    *file.stores_checked.lock() = Some(at);
+    file.has_inherited_stores.store(false, Ordering::Release);
+}
+
 impl Files {
     pub(super) fn may_have_late_stores(&self, file: &OpenFile) -> bool {
         let checked = *file.stores_checked.lock();
-        self.metadata.has_write_leases() && checked.is_some_and(|since| self.metadata.was_cut_off(file.inode, since))
+        let was_cut_off = || checked.is_some_and(|since| self.metadata.was_cut_off(file.inode, since));
+        self.metadata.has_write_leases() && (file.has_inherited_stores.load(Ordering::Acquire) || was_cut_off())
     }
 
     /// Whether another client has cut a range off since the kernel got its pages. That changes no
@@ -47,14 +55,14 @@ impl Files {
         let Ok(answer) = self.metadata.share(ShareFile::new(file.inode, intent)).await else { return };
         file.with(|state| state.observe(&answer.access.attr));
         if file.query(|state| is_unchanged(state) && !state.is_behind()) {
-            *file.stores_checked.lock() = Some(asked);
+            note_stores_checked(file, asked);
         }
     }
 
     /// See [`crate::Client::note_pages_synced`].
     pub(crate) fn note_pages_synced(&self, id: HandleId) {
         if let Ok(handle) = self.handle(id) {
-            *handle.file.stores_checked.lock() = Some(BootInstant::now());
+            note_stores_checked(&handle.file, BootInstant::now());
         }
     }
 }
