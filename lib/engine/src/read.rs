@@ -40,6 +40,7 @@ pub use admin::{
 pub use ancestors::ancestry;
 pub use audit::{SessionExtents, session_extents, session_segments, sessions_to_audit, stranded_sessions};
 pub use changes::changed_directories;
+pub(crate) use content::extent_across;
 pub use content::{content, readlink};
 pub use copies::copies;
 pub use damage::{

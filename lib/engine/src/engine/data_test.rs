@@ -22,6 +22,29 @@ fn results(reply: Reply) -> Vec<Result<u64, Errno>> {
 }
 
 #[test]
+fn extents_of_one_commit_have_the_effect_of_one_commit_each() {
+    for present in [1, 3, 8, 13, 40, 400] {
+        for (step, length) in [(7, 7), (50, 3), (170, 160), (900, 25), (1333, 1000)] {
+            let old = Vec::from_iter((0..present).map(|number| (number * (4000 / present), 3600 / present)));
+            let new = Vec::from_iter((0..4).map(|number| (5 + number * step, length)));
+            let mut world = World::new();
+            let [together, apart] = ["together", "apart"].map(|name| world.file(ROOT, name));
+            for file in [together, apart] {
+                world.write_inline(file, &[1; 100]);
+                world.write(file, &old);
+            }
+            world.write(together, &new);
+            for range in &new {
+                world.write(apart, &[*range]);
+            }
+            assert_eq!(world.extents(together), world.extents(apart), "{present} extents, step {step}");
+            assert_eq!(world.inline(together), world.inline(apart));
+            world.fsck();
+        }
+    }
+}
+
+#[test]
 fn overwrite_clips_the_covered_extents() {
     let mut world = World::new();
     let file = world.file(ROOT, "f");

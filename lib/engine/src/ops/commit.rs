@@ -282,18 +282,18 @@ fn put_content<V: View>(
             Ok(!data.is_empty())
         }
         CommitContent::Extents(new) => {
-            new.iter().try_for_each(|extent| put_extent(txn, id, extent, size, live))?;
+            put_extents(txn, id, new, size, live)?;
             Ok(!new.is_empty())
         }
         CommitContent::Appended { extents, from, length } => {
             let end = end_before_append(file, *size);
             for extent in extents {
                 if let Some(placed) = extent.clip(0, *from) {
-                    put_extent(txn, id, &placed, size, live)?;
+                    put_extents(txn, id, &[placed], size, live)?;
                 }
                 if let Some(appended) = extent.clip(*from, u64::MAX) {
                     let offset = appended.offset - from + end;
-                    put_extent(txn, id, &Extent { offset, ..appended }, size, live)?;
+                    put_extents(txn, id, &[Extent { offset, ..appended }], size, live)?;
                 }
             }
             *size = end + length;
@@ -302,15 +302,17 @@ fn put_content<V: View>(
     }
 }
 
-fn put_extent<V: View>(
+fn put_extents<V: View>(
     txn: &mut Txn<'_, V>,
     id: InodeId,
-    extent: &Extent,
+    new: &[Extent],
     size: &mut u64,
     live: &mut LiveBytes,
 ) -> Result<(), EngineError> {
-    extents::put(txn, id, extent)?;
-    *live.entry(extent.segment).or_default() += extent.length;
-    *size = (*size).max(extent.end());
+    extents::put_all(txn, id, new)?;
+    for extent in new {
+        *live.entry(extent.segment).or_default() += extent.length;
+        *size = (*size).max(extent.end());
+    }
     Ok(())
 }

@@ -3,6 +3,7 @@
 //! Invariant: inline data under an extent is zero, so that removing the extent reveals no old
 //! bytes.
 
+use std::collections::VecDeque;
 use std::ops::ControlFlow;
 
 use pando_types::limits::SHARD_BYTES_MAX;
@@ -12,7 +13,11 @@ use super::segments;
 use crate::error::EngineError;
 use crate::keys::{after, extent};
 use crate::kv::View;
+use crate::read;
 use crate::txn::Txn;
+
+/// Reading this many records in a row costs less than one search.
+const RECORDS_PER_SEARCH: usize = 4;
 
 /// ENOSPC before the sum of bytes could overflow. Imports and clones add bytes at no cost.
 pub(super) fn refuse_full_shard<V: View>(txn: &Txn<'_, V>) -> Result<(), Errno> {
@@ -30,6 +35,29 @@ pub(super) fn put<V: View>(txn: &mut Txn<'_, V>, id: InodeId, new: &Extent) -> R
     clear(txn, id, new.offset, new.end())?;
     store(txn, id, new);
     txn.allocate(id, new.length, 0)
+}
+
+/// Like [`put`] for each of a commit's extents, which are in file order. One scan finds what they
+/// overwrite, unless the file has many more extents between them.
+pub(super) fn put_all<V: View>(txn: &mut Txn<'_, V>, id: InodeId, all: &[Extent]) -> Result<(), EngineError> {
+    let (Some(first), Some(last)) = (all.first(), all.last()) else { return Ok(()) };
+    let limit = RECORDS_PER_SEARCH * all.len();
+    let mut present = VecDeque::from(present_extents(txn, id, (first.offset, last.end()), limit)?);
+    let known_end = present.back().filter(|_| present.len() >= limit).map_or(u64::MAX, |last| last.end());
+    let (known, beyond) = all.split_at(all.partition_point(|new| new.end() <= known_end));
+    for new in known {
+        clear_inline(txn, id, new.offset, new.end())?;
+        while let Some(old) = present.pop_front_if(|old| old.offset < new.end()) {
+            if old.end() > new.offset
+                && let Some(rest) = cut_out(txn, id, &old, (new.offset, new.end()))?
+            {
+                present.push_front(rest);
+            }
+        }
+        store(txn, id, new);
+        txn.allocate(id, new.length, 0)?;
+    }
+    beyond.iter().try_for_each(|new| put(txn, id, new))
 }
 
 /// Replaces an extent by one that ends at the same offset. If that begins earlier, it takes the
@@ -105,19 +133,39 @@ fn clear_inline<V: View>(txn: &mut Txn<'_, V>, id: InodeId, from: u64, to: u64) 
 }
 
 fn clear_extents<V: View>(txn: &mut Txn<'_, V>, id: InodeId, from: u64, to: u64) -> Result<(), EngineError> {
-    let inode = txn.inode_mut(id)?;
-    if !inode.has_extents() || from >= inode.head.size {
-        return Ok(());
-    }
-    let hit = within(txn, id, (from, to), usize::MAX)?;
-    for old in hit {
-        let left = old.clip(0, from);
-        let right = old.clip(to, u64::MAX);
-        let kept: u64 = left.iter().chain(&right).map(|part| part.length).sum();
-        remove(txn, id, &old, old.length - kept)?;
-        left.iter().chain(&right).for_each(|part| store(txn, id, part));
+    for old in present_extents(txn, id, (from, to), usize::MAX)? {
+        cut_out(txn, id, &old, (from, to))?;
     }
     Ok(())
+}
+
+/// Like [`within`], without a search where the inode shows that there are none.
+fn present_extents<V: View>(
+    txn: &mut Txn<'_, V>,
+    id: InodeId,
+    (from, to): (u64, u64),
+    limit: usize,
+) -> Result<Vec<Extent>, EngineError> {
+    let inode = txn.inode_mut(id)?;
+    if !inode.has_extents() || from >= inode.head.size {
+        return Ok(Vec::new());
+    }
+    within(txn, id, (from, to), limit)
+}
+
+/// Removes `[from, to)` from an extent that overlaps it. Returns the part after that range.
+fn cut_out<V: View>(
+    txn: &mut Txn<'_, V>,
+    id: InodeId,
+    old: &Extent,
+    (from, to): (u64, u64),
+) -> Result<Option<Extent>, EngineError> {
+    let left = old.clip(0, from);
+    let right = old.clip(to, u64::MAX);
+    let kept: u64 = left.iter().chain(&right).map(|part| part.length).sum();
+    remove(txn, id, old, old.length - kept)?;
+    left.iter().chain(&right).for_each(|part| store(txn, id, part));
+    Ok(right)
 }
 
 pub(super) fn starting_at<V: View>(view: &V, id: InodeId, offset: u64) -> Result<Option<Extent>, EngineError> {
@@ -134,11 +182,8 @@ pub(super) fn within<V: View>(
     limit: usize,
 ) -> Result<Vec<Extent>, EngineError> {
     let (prefix, start) = (extent::prefix(id), extent::key(id, from));
-    let (mut found, mut damage) = (Vec::new(), None);
-    if let Some((key, value)) = view.last(&prefix, &start)? {
-        let (_, before, _) = extent::decode(&key, &value)?;
-        found.extend((before.end() > from).then_some(before));
-    }
+    let mut found = Vec::from_iter(read::extent_across(view, id, from)?);
+    let mut damage = None;
     let end = if to == u64::MAX { after(&prefix) } else { extent::key(id, to) };
     view.scan(&start, &end, &mut |key, value| {
         match extent::decode(key, value) {

@@ -7,7 +7,7 @@ use pando_types::request::Content;
 use pando_types::{Errno, Extent, FileKind, InodeId};
 
 use super::inode::head_and_tail;
-use crate::error::{Corrupt, ReadError};
+use crate::error::{Corrupt, EngineError, ReadError};
 use crate::keys::inode::Head;
 use crate::keys::{after, extent};
 use crate::kv::View;
@@ -37,13 +37,20 @@ pub(super) fn content_of(
     Ok(content)
 }
 
-fn extents(view: &impl View, inode: InodeId, offset: u64) -> Result<(Vec<Extent>, bool), ReadError> {
-    let mut extents = Vec::new();
-    let mut more = false;
-    if let Some((key, value)) = view.last(&extent::prefix(inode), &extent::key(inode, offset))? {
-        let (_, before, _) = extent::decode(&key, &value)?;
-        extents.extend((before.end() > offset).then_some(before));
+/// The extent that begins before `offset` and ends after it.
+pub(crate) fn extent_across(view: &impl View, inode: InodeId, offset: u64) -> Result<Option<Extent>, EngineError> {
+    // A search backwards is slow, and most reads and truncations begin here.
+    if offset == 0 {
+        return Ok(None);
     }
+    let Some((key, value)) = view.last(&extent::prefix(inode), &extent::key(inode, offset))? else { return Ok(None) };
+    let (_, before, _) = extent::decode(&key, &value)?;
+    Ok((before.end() > offset).then_some(before))
+}
+
+fn extents(view: &impl View, inode: InodeId, offset: u64) -> Result<(Vec<Extent>, bool), ReadError> {
+    let mut extents = Vec::from_iter(extent_across(view, inode, offset)?);
+    let mut more = false;
     let mut damage: Option<Corrupt> = None;
     view.scan(&extent::key(inode, offset), &after(&extent::prefix(inode)), &mut |key, value| {
         if extents.len() == EXTENTS_PER_PAGE_MAX {
