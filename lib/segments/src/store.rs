@@ -411,6 +411,8 @@ fn open_local(directory: &str, cluster: &str) -> Result<Objects, SegmentError> {
     }
     let root = PathBuf::from(directory);
     let opened = local::open(&root, cluster)?;
+    // Reads resolve a link only once, and a put must go to the same directory.
+    let root = root.canonicalize().map_err(|error| classify::classify_io(&error, directory))?;
     Ok(Objects::new(Arc::new(opened), Some(root), directory))
 }
 

@@ -156,9 +156,9 @@ impl Objects {
         let bytes = payload.content_length() as u64;
         self.require_identity().await?;
         self.call(StoreOperation::Put, bytes, |_, progress| async {
-            // The put would recreate a missing folder, possibly under the mount point of an
-            // unmounted disk.
-            self.require_folder(key).await?;
+            if let Some(root) = &self.directory {
+                return self.put_file(root.join(key.as_ref()), payload.clone()).await;
+            }
             let options = PutOptions { extensions: progress.into_extensions(), ..PutOptions::default() };
             match &self.bucket {
                 Some(bucket) => bucket.put(key, payload.clone(), options, &self.name).await,
@@ -166,6 +166,12 @@ impl Objects {
             }
         })
         .await
+    }
+
+    async fn put_file(&self, path: PathBuf, payload: PutPayload) -> Result<(), RequestFailure> {
+        let put = tokio::task::spawn_blocking(move || super::local::put(&path, payload.as_ref())).await;
+        let put = put.map_err(|_| RequestFailure::Other(self.failed("a write was interrupted", false)))?;
+        put.map_err(|error| RequestFailure::Other(classify_io(&error, &self.name)))
     }
 
     /// Fails if the object's folder is missing, which suggests an unmounted disk.
