@@ -4,8 +4,8 @@
 //!
 //! Invariants:
 //! - Every byte is checksummed once, when it is pushed.
-//! - Slices of at least [`COALESCE_BELOW_BYTES`] are not copied. Smaller ones are, so that they do
-//!   not keep a large buffer alive.
+//! - Slices of at least [`COALESCE_BELOW_BYTES`] are not copied. Smaller ones are, where they
+//!   could keep a large buffer alive.
 //! - Contiguous runs of one file share an entry in the owner table.
 
 use bytes::{Bytes, BytesMut};
@@ -17,6 +17,8 @@ use crate::format::{SegmentOwner, encode_footer};
 
 /// Slices below this size are copied into one buffer.
 pub const COALESCE_BELOW_BYTES: usize = 16 << 10;
+/// A part of its own costs more than copying fewer bytes.
+const PART_BYTES_MIN: usize = 4096;
 
 /// Builds one segment.
 #[derive(Debug, Default)]
@@ -61,6 +63,14 @@ impl Writer {
     /// into [`Writer::room`].
     pub fn push(&mut self, owner: InodeId, file_offset: u64, data: Bytes) -> u64 {
         if data.len() < COALESCE_BELOW_BYTES {
+            return self.push_slice(owner, file_offset, &data);
+        }
+        self.push_held(owner, file_offset, data)
+    }
+
+    /// Like [`Writer::push`], for bytes whose buffer the caller holds until the segment is stored.
+    pub fn push_held(&mut self, owner: InodeId, file_offset: u64, data: Bytes) -> u64 {
+        if data.len() < PART_BYTES_MIN {
             return self.push_slice(owner, file_offset, &data);
         }
         let at = self.account(owner, file_offset, &data);

@@ -75,9 +75,8 @@ impl RangeSet {
     pub fn coarsen(&mut self, count_max: usize) {
         if self.len() > count_max
             && let Some(first) = self.first()
-            && let Some(end) = self.previous_end(u64::MAX)
         {
-            self.insert(first, end);
+            self.insert(first, self.end());
         }
     }
 
@@ -129,6 +128,11 @@ impl RangeSet {
     /// The first byte in the set.
     pub fn first(&self) -> Option<u64> {
         self.ranges.keys().next().copied()
+    }
+
+    /// Where the last range ends, or 0.
+    pub fn end(&self) -> u64 {
+        self.ranges.last_key_value().map_or(0, |(_, end)| *end)
     }
 
     /// Number of ranges.

@@ -125,7 +125,12 @@ impl DirtyMap {
                 start: part.from,
                 data: self.buffers.take(capacity(part.from, part.to) as usize),
             });
-            page.put(part.from, bytes, &self.buffers);
+            if !page.has_room(&part) {
+                let base = part.page * PAGE_BYTES;
+                let written = self.written.within(base, base + PAGE_BYTES).map(|(from, to)| (from - base, to - base));
+                *page = page.grown(&part, written, &self.buffers);
+            }
+            page.data.put((part.from - page.start) as usize, bytes);
             self.changed.push(part.page);
         }
         self.written.insert(offset, offset + data.len() as u64);
@@ -222,15 +227,18 @@ impl Page {
         self.data.capacity() as u64
     }
 
-    fn put(&mut self, from: u64, bytes: &[u8], buffers: &WriteBuffers) {
-        let to = from + bytes.len() as u64;
-        if from < self.start || to > self.start + self.capacity() {
-            let start = from.min(self.start);
-            let mut data = buffers.take(capacity(start, to.max(self.end())).max(self.capacity()) as usize);
-            data.put((self.start - start) as usize, &self.data);
-            *self = Page { start, data };
+    fn has_room(&self, part: &Part) -> bool {
+        part.from >= self.start && part.to <= self.start + self.capacity()
+    }
+
+    /// A copy of the written ranges, with room for `part`.
+    fn grown(&self, part: &Part, written: impl Iterator<Item = (u64, u64)>, buffers: &WriteBuffers) -> Page {
+        let start = part.from.min(self.start);
+        let mut data = buffers.take(capacity(start, part.to.max(self.end())).max(self.capacity()) as usize);
+        for (from, to) in written {
+            data.put((from - start) as usize, &self.data[(from - self.start) as usize..(to - self.start) as usize]);
         }
-        self.data.put((from - self.start) as usize, bytes);
+        Page { start, data }
     }
 }
 

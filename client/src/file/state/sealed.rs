@@ -370,6 +370,11 @@ impl SealedMap {
         self.pieces.range(at + 1..).next().map(|(&start, _)| start)
     }
 
+    /// Where the last piece ends, or 0.
+    pub(super) fn end(&self) -> u64 {
+        self.pieces.last_key_value().map_or(0, |(_, piece)| piece.end())
+    }
+
     /// All pieces in file order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &BlockPiece> {
         self.pieces.values()

@@ -54,16 +54,11 @@ impl FileState {
             assert!(self.dirty.written().is_empty() && self.sealed.len() == 0, "a {phase:?} file has no unsaved bytes");
             assert!(phase == before || !self.events.is_empty(), "changes end by a commit or a recorded loss");
         } else {
-            assert!(!self.has_bytes_from(self.size()), "unsaved bytes lie within the size");
+            let end = self.dirty.written().end().max(self.sealed.end());
+            assert!(end <= self.size(), "unsaved bytes lie within the size");
         }
         assert!(phase.may_follow(before), "{phase:?} cannot follow {before:?}");
         assert!(self.deferred.is_none() || self.active.is_some(), "attributes wait only for a commit");
         assert!(!self.fencing.has_lost_lock || self.fence().is_none(), "a lost lock has no fence");
-    }
-
-    fn has_bytes_from(&self, at: u64) -> bool {
-        let written = self.dirty.written();
-        written.end_of(at).or(written.next_start(at)).or(self.sealed.next_start(at)).is_some()
-            || self.sealed.find(at).is_some()
     }
 }

@@ -75,7 +75,7 @@ impl Files {
         let mut claim = self.segments.claims.claim(id);
         let mut writer = Writer::new();
         for run in runs {
-            writer.push(file.inode, run.offset, run.data);
+            writer.push_held(file.inode, run.offset, run.data);
         }
         let (object, length) = writer.finish();
         let location = SegmentLocation { segment: id, base: 0, length };
