@@ -50,10 +50,17 @@ impl Client {
     /// Whether a lease on the file proves that a read of this range misses no write of another
     /// client. A lease on the file's directory proves that too.
     pub fn is_current(&self, handle: HandleId, range: FileRange) -> Result<bool, FsError> {
-        let file = &self.shared.files.handle(handle)?.file;
-        let since = file.refreshed();
-        Ok(self.shared.files.has_alone(file, range)
-            || self.meta().covers(file.inode, since) && !self.is_written_elsewhere(file.inode, since))
+        let handle = self.shared.files.handle(handle)?;
+        let file = &handle.file;
+        let is_leased = || {
+            let since = file.refreshed();
+            self.meta().covers(file.inode, since) && !self.is_written_elsewhere(file.inode, since)
+        };
+        // The likely reason comes first.
+        if handle.mode.write {
+            return Ok(self.shared.files.has_alone(file, range) || is_leased());
+        }
+        Ok(is_leased() || self.shared.files.has_alone(file, range))
     }
 
     /// Makes the earlier writes of all other clients to a range visible to the handle's reads.

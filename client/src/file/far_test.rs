@@ -121,6 +121,25 @@ async fn small_file_costs_one_request_however_it_is_read() {
 }
 
 #[tokio::test]
+async fn direct_reader_fetches_again_what_the_buffers_have_with_as_few_requests() {
+    let setup = far_setup(64 * MIB).await;
+    let data = Random::new(1).bytes(16 * MIB);
+    setup.write_file(1, &data).await;
+    let reader = setup.cold_client();
+    for is_scattered in [false, false, true, true] {
+        let before = setup.faults.calls(StoreOperation::Get);
+        let handle = reader.open_for_test(InodeId(1), OpenMode { direct: true, ..READ }).await.unwrap().handle;
+        for number in 0..1024 {
+            let offset = if is_scattered { number % 4 * 3 * MIB } else { number * (16 << 10) };
+            assert!(reader.read(handle, offset as u64, 16 << 10).await.unwrap() == data[offset..][..16 << 10]);
+        }
+        let requests = setup.faults.calls(StoreOperation::Get) - before;
+        assert!((4..=24).contains(&requests), "{requests} requests, scattered: {is_scattered}");
+        reader.release(handle).await;
+    }
+}
+
+#[tokio::test]
 async fn files_of_shared_segments_are_read_by_segment() {
     let setup = far_setup(64 * MIB).await;
     setup.server.takes_logged.store(true, Ordering::Relaxed);

@@ -167,12 +167,11 @@ impl Files {
     ) -> Result<Bytes, FsError> {
         let mut begun = Instant::now();
         let mut failed = None;
-        let mut staged_wait = self.waits().begin(Dependency::StagedData);
-        let mut staged_since = None;
+        let mut staged = None;
         loop {
             let outages = self.waits().failures();
-            let parts = self.plan(file, offset, length).await?;
-            let version = file.query(|state| state.version());
+            let (parts, version) =
+                self.with_map(file, |state| Ok((plan(state, offset, length)?, state.version()))).await?;
             self.prefetch(file, offset, length, caches);
             let fetched = self.fetch_parts(file, parts, caches).await;
             // The time of an outage says nothing about how fast the file changes.
@@ -188,8 +187,9 @@ impl Files {
                         old != (version, missing_segment(&error)) && begun.elapsed() < CHANGING_TIME_MAX
                     }) =>
                 {
-                    let waited = staged_since.get_or_insert_with(Instant::now).elapsed();
-                    if Box::pin(self.wait_if_staged(&error, waited, &mut staged_wait)).await? {
+                    let (since, wait) =
+                        staged.get_or_insert_with(|| (Instant::now(), self.waits().begin(Dependency::StagedData)));
+                    if Box::pin(self.wait_if_staged(&error, since.elapsed(), wait)).await? {
                         begun = Instant::now();
                     } else {
                         failed = Some((version, missing_segment(&error)));
@@ -199,7 +199,7 @@ impl Files {
                 Err(ReadError::Missing(error)) => {
                     if let SegmentError::Missing { segment, .. } = error
                         && begun.elapsed() < CHANGING_TIME_MAX + self.segments.store.visibility_delay()
-                        && self.segments.appears(segment).await?
+                        && Box::pin(self.segments.appears(segment)).await?
                     {
                         continue;
                     }
@@ -344,17 +344,18 @@ impl Files {
                     {
                         shared.plan.lock().note_missing(offset);
                     }
-                    self.fetch_part(file, Extent { offset, length: to - at, segment, segment_offset: at }, caches)
-                        .await?
+                    let part = Extent { offset, length: to - at, segment, segment_offset: at };
+                    // Without the box, each read from memory would copy this large future.
+                    Box::pin(self.fetch_part(file, part, caches)).await?
                 }
             };
+            if piece.len() as u64 == extent.length {
+                return Ok(piece);
+            }
             at += piece.len() as u64;
             pieces.push(piece);
         }
-        Ok(match pieces.len() {
-            1 => pieces.remove(0),
-            _ => pieces.concat().into(),
-        })
+        Ok(pieces.concat().into())
     }
 
     /// The start of a range, if a chunk has it. After a prefetch has failed or was cancelled, the
@@ -367,7 +368,8 @@ impl Files {
         caches: ReadCaches,
     ) -> Option<Bytes> {
         let chunk = self.chunks.find(segment, range.start, range.end)?;
-        if caches.memory_since().is_some_and(|since| chunk.begun < since) {
+        if let Some(since) = caches.memory_since().filter(|since| chunk.begun < *since) {
+            self.chunks.evict_older(segment, range, since);
             return None;
         }
         let start = chunk.start;
@@ -382,7 +384,7 @@ impl Files {
             && let Some(copy) = self.shared_copy(file, segment)
         {
             let blocks = from - from % CHECKSUM_BLOCK_BYTES..bytes.len().min(to.next_multiple_of(CHECKSUM_BLOCK_BYTES));
-            self.cache_shared(file, copy, start + blocks.start as u64, &bytes.slice(blocks)).await;
+            Box::pin(self.cache_shared(file, copy, start + blocks.start as u64, &bytes.slice(blocks))).await;
         }
         Some(bytes.slice(from..to))
     }

@@ -53,7 +53,7 @@ impl Files {
         let read = StreamRead { offset, length, file_bytes, window_max, free_bytes, now: Instant::now() };
         let ahead = file.streams.lock().read(read);
         if !ahead.is_empty() {
-            let reached = self.prefetch_range(file, ahead.clone(), caches.needs_store());
+            let reached = self.prefetch_range(file, ahead.clone(), caches);
             file.streams.lock().prefetched(ahead.start..reached);
         }
     }
@@ -64,12 +64,15 @@ impl Files {
     }
 
     /// Returns the offset up to which the range is taken care of.
-    pub(super) fn prefetch_range(self: &Arc<Self>, file: &OpenFile, range: Range<u64>, is_direct: bool) -> u64 {
+    pub(super) fn prefetch_range(self: &Arc<Self>, file: &OpenFile, range: Range<u64>, caches: ReadCaches) -> u64 {
         let (extents, known_end) = file.query(|state| stored_extents(state, range.clone()));
         // A logged segment is mostly not in the store.
         for extent in extents.into_iter().filter(|extent| !extent.segment.is_logged()) {
             let end = extent.segment_offset + extent.length;
             let mut at = extent.segment_offset;
+            if let Some(since) = caches.memory_since() {
+                self.chunks.evict_older(extent.segment, at..end, since);
+            }
             while let Some(gap) = self.chunks.first_gap(extent.segment, at..end) {
                 at = gap.start;
                 let to = gap.end.min(at - at % FETCH_BYTES + FETCH_BYTES);
@@ -79,7 +82,7 @@ impl Files {
                     range: at..to,
                     kind: ChunkKind::Stream,
                     is_last,
-                    is_direct,
+                    is_direct: caches.needs_store(),
                 };
                 if !self.prefetch_chunk(file.inode, request) {
                     return extent.offset + (at - extent.segment_offset);

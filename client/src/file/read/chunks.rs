@@ -94,6 +94,19 @@ impl ChunkCache {
         Some(found)
     }
 
+    /// Evicts the chunks in a range whose fetch has begun before `since`. They would keep a reader
+    /// that must not use them from caching the range again.
+    pub(crate) fn evict_older(&self, segment: SegmentId, range: Range<u64>, since: Instant) {
+        let mut index = self.shards.of(segment);
+        let first = index.holding(segment, range.start).map_or(range.start, |(start, _)| start);
+        let older = index.chunks.range((segment, first)..(segment, range.end)).filter(|(_, chunk)| chunk.begun < since);
+        let keys = Vec::from_iter(older.map(|(key, _)| *key));
+        let evicted = Vec::from_iter(keys.into_iter().filter_map(|key| index.remove(key)));
+        // Freeing their memory takes a while.
+        drop(index);
+        drop(evicted);
+    }
+
     /// Makes the chunks within a range wait until all their bytes are read, in whatever order.
     pub(crate) fn keep_until_read(&self, segment: SegmentId, range: Range<u64>) {
         let mut index = self.shards.of(segment);

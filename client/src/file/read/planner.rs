@@ -164,7 +164,7 @@ impl Files {
             if self.with_map(file, |state| state.source(range.start, range.end).map(drop)).await.is_err() {
                 break;
             }
-            let reached = self.prefetch_range(file, range.clone(), false).min(range.end);
+            let reached = self.prefetch_range(file, range.clone(), ReadCaches::All).min(range.end);
             if reached <= range.start {
                 break;
             }
