@@ -577,16 +577,16 @@ impl Namespace {
 
     async fn send_commit(&self, commit: OutgoingCommit) -> Committed {
         let changes = self.changes();
-        let appended = self.begin_append(&commit.commit);
+        let kept = self.begin_commit(&commit.commit);
         let running = changes.begin(commit.inodes().map(|inode| changes.inode(inode)).collect::<Vec<_>>());
         let results = match self.commit_through_delegation(commit).await {
             Ok(committed) => committed?,
             Err(commit) => self.commit_at_shard(commit).await?,
         };
-        if let (Some(appended), [Ok(attr)]) = (appended, &results[..])
-            && let Some(mark) = running.end_alone(appended.mark)
+        if let (Some(kept), [Ok(attr)]) = (kept, &results[..])
+            && let Some(mark) = running.end_alone(kept.mark)
         {
-            self.end_append(appended, attr, mark);
+            self.end_commit(kept, attr, mark);
         }
         Ok(results)
     }

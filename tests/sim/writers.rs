@@ -273,7 +273,7 @@ fn calls_of_three_machines_on_one_file_take_effect_in_their_order() {
 }
 
 #[test]
-fn repeated_appends_and_renames_see_the_turns_of_other_machines() {
+fn repeated_writes_and_renames_see_the_turns_of_other_machines() {
     run_seeds("writers/repeated", 4);
 }
 

@@ -97,11 +97,17 @@ impl Grants {
     }
 
     pub(super) fn keep_spares(&self, files: &[InodeId], spare: SpareLease) {
-        if !files.is_empty() {
-            let mut spares = self.spares.lock();
-            spares.retain(|_, spare| spare.mark.is_recent());
-            spares.extend(files.iter().map(|file| (*file, spare)));
+        if files.is_empty() {
+            return;
         }
+        let mut spares = self.spares.lock();
+        // A sweep visits every lease, so it leaves room for as many again.
+        if spares.len() + files.len() > spares.capacity() {
+            spares.retain(|_, spare| spare.mark.is_recent());
+            let kept = spares.len();
+            spares.reserve(kept + files.len());
+        }
+        spares.extend(files.iter().map(|file| (*file, spare)));
     }
 
     /// The caller has counted the file as open.

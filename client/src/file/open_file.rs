@@ -35,8 +35,8 @@ pub(crate) struct OpenFile {
     pub(crate) acquiring: tokio::sync::Mutex<Strides>,
     /// The requests for a write lease that have no answer yet.
     pub(crate) lease_requests: AtomicUsize,
-    /// The lease of an appender, which may outlast the close. Its recall must void it.
-    pub(super) append_lease: Mutex<Option<SpareLease>>,
+    /// The lease for an append or a replacement, which may outlast the close. A recall voids it.
+    pub(super) lasting_lease: Mutex<Option<SpareLease>>,
     /// Set with the first mapped page, and held while the pins change.
     pub(crate) pinned: OnceLock<Arc<tokio::sync::Mutex<PinnedSegments>>>,
     /// The leader may not know those pins.
@@ -115,7 +115,7 @@ impl OpenFile {
             merging: tokio::sync::RwLock::default(),
             acquiring: tokio::sync::Mutex::default(),
             lease_requests: AtomicUsize::new(0),
-            append_lease: Mutex::default(),
+            lasting_lease: Mutex::default(),
             pinned: OnceLock::new(),
             has_lost_pins: AtomicBool::new(false),
             has_inherited_stores: AtomicBool::new(false),

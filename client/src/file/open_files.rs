@@ -293,8 +293,8 @@ impl Files {
         if !file.is_clean() {
             self.kernel_versions.remove(&inode);
         }
-        if handle.mode.append {
-            self.keep_append_lease(&file);
+        if handle.mode.append || handle.mode.truncate {
+            self.keep_lasting_lease(&file);
         }
         self.leave(inode);
         if self.losses.unreported(inode).is_some() {

@@ -39,7 +39,8 @@ pub(super) struct OpeningPage {
     lease: Option<(WriteGrant, GrantMark)>,
     since: Moment,
     is_shared: bool,
-    is_append: bool,
+    /// The lease may outlast the close.
+    is_lasting: bool,
 }
 
 /// Counts a request for a file's lease until it is dropped.
@@ -63,9 +64,9 @@ fn whole_file(number: u64) -> WriteGrant {
 }
 
 /// Call it before the file has the lease.
-fn note_append_lease(file: &OpenFile, grant: WriteGrant, mark: GrantMark) {
+fn note_lasting_lease(file: &OpenFile, grant: WriteGrant, mark: GrantMark) {
     if grant.range == FileRange::ALL {
-        *file.append_lease.lock() = Some(SpareLease { number: grant.number, mark, is_shared: grant.is_shared });
+        *file.lasting_lease.lock() = Some(SpareLease { number: grant.number, mark, is_shared: grant.is_shared });
     }
 }
 
@@ -126,6 +127,7 @@ impl Files {
         view: OpenView,
     ) -> Result<OpeningPage, FsError> {
         let since = metadata.moment();
+        let is_lasting = mode.append || mode.truncate;
         let takes_lease = mode.write && metadata.has_write_leases();
         let takes_read_lease =
             view == OpenView::Leased && mode.read && metadata.has_write_leases() && !is_snapshot_inode(inode);
@@ -140,7 +142,7 @@ impl Files {
             let spare = if takes_lease && !self.is_ahead(inode) { self.grants.take_spare(inode) } else { None };
             let grant = |spare: SpareLease| WriteGrant { is_shared: spare.is_shared, ..whole_file(spare.number) };
             let lease = spare.map(|spare| (grant(spare), spare.mark));
-            return Ok(OpeningPage { page, lease, since, is_shared: false, is_append: mode.append });
+            return Ok(OpeningPage { page, lease, since, is_shared: false, is_lasting });
         }
         let intent = match mode {
             OpenMode { truncate: true, .. } => FileIntent::Write(FileRange::ALL),
@@ -160,7 +162,7 @@ impl Files {
         let page = access.content.ok_or_else(|| FsError::bug("the answer to an open has no content map"))?;
         let lease = access.grant.filter(|grant| grant.is_uninterrupted).map(|grant| (grant, mark));
         let is_shared = mode.write && access.is_written_elsewhere;
-        Ok(OpeningPage { page, lease, since, is_shared, is_append: mode.append })
+        Ok(OpeningPage { page, lease, since, is_shared, is_lasting })
     }
 
     /// Call it after the page is in the file's state.
@@ -170,16 +172,16 @@ impl Files {
             file.with(FileState::mark_shared);
         }
         if let Some((grant, mark)) = opening.lease.filter(|_| file.query(|state| state.claim().is_none())) {
-            if opening.is_append {
-                note_append_lease(file, grant, mark);
+            if opening.is_lasting {
+                note_lasting_lease(file, grant, mark);
             }
             self.take_grant(file, grant, &opening.page.attr, mark);
         }
     }
 
-    /// Keeps the lease of an appender that closes its file, because `>>` often opens it again.
-    pub(super) fn keep_append_lease(&self, file: &OpenFile) {
-        let Some(spare) = *file.append_lease.lock() else { return };
+    /// Keeps the lease of a file that is closed, because `>` and `>>` often open it again.
+    pub(super) fn keep_lasting_lease(&self, file: &OpenFile) {
+        let Some(spare) = *file.lasting_lease.lock() else { return };
         let is_sole_writer = |state: &FileState| {
             state.has_lease(FileRange::ALL)
                 && state.lease_origin() == Some(LeaseOrigin::Shard)
@@ -229,6 +231,7 @@ impl Files {
             return Ok(true);
         }
         let is_append = intent == FileIntent::Append;
+        let is_lasting = is_append || intent == FileIntent::Write(FileRange::ALL);
         let mark = self.grants.mark();
         let request = LeaseRequest::begin(file);
         let answer = tokio::select! {
@@ -246,8 +249,8 @@ impl Files {
                 }
             }
             Ok(FileAccess { attr, grant: Some(grant), neighbours, .. }) => {
-                if is_append {
-                    note_append_lease(file, grant, mark);
+                if is_lasting {
+                    note_lasting_lease(file, grant, mark);
                 }
                 self.take_grant(file, grant, &attr, mark);
                 self.grants.keep_spares(&neighbours, SpareLease { number: grant.number, mark, is_shared: false });

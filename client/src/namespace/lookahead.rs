@@ -9,7 +9,7 @@
 //! Invariants: an entry is used only under the lease that it was fetched with, and only if this
 //! client has changed neither its name nor its inode since. Memory is bounded.
 
-mod kept_appends;
+mod kept_commits;
 mod kept_names;
 mod kept_opens;
 

@@ -116,3 +116,20 @@ def test_append_takes_one_request_and_follows_other_changes(mounts, nodes, start
             expected += b"%d\n" % number
         assert (node / "log").read_bytes() == expected
     assert [(node / "log").read_bytes() for node in nodes] == [expected] * 3
+
+
+@pytest.mark.parametrize("size", [100, 20_000], ids=["inline", "stored"])
+def test_replacement_takes_one_request_and_follows_other_changes(mounts, nodes, size):
+    (nodes[1] / "status").write_bytes(b"first")
+    wait_for_lease(mounts[1], nodes[1] / "status")
+    before = metadata_requests(mounts[1])
+    for number in range(100):
+        (nodes[1] / "status").write_bytes(bytes([number]) * size)
+    assert metadata_requests(mounts[1]) - before < 150
+
+    for number in range(30):
+        for writer in (nodes[number % 3], nodes[1], nodes[1]):
+            expected = os.urandom(size - number)
+            (writer / "status").write_bytes(expected)
+        append(nodes[number // 10] / "status", b"end")
+        assert (nodes[number % 2] / "status").read_bytes() == expected + b"end"

@@ -1,5 +1,5 @@
-//! One machine repeats `>>` and renames, for which it keeps content maps, leases and absent names.
-//! Now and then another machine takes a turn.
+//! One machine repeats `>`, `>>` and renames, for which it keeps content maps, leases and absent
+//! names. Now and then another machine takes a turn.
 //!
 //! Oracle: a vector of bytes and a set of names, which get the same calls.
 
@@ -19,6 +19,7 @@ const APPEND: OpenMode = OpenMode { append: true, staged: false, ..WRITE };
 
 pub async fn run(job: &Job) {
     append_in_turns(job).await;
+    replace_in_turns(job).await;
     rename_in_turns(job).await;
 }
 
@@ -65,6 +66,38 @@ async fn append_in_turns(job: &Job) {
         file.close().await.unwrap();
         if random.one_in(10) {
             assert!(read_file(random.pick(&job.machines), inode).await.unwrap() == model, "a read after step {step}");
+        }
+    }
+}
+
+async fn replace_in_turns(job: &Job) {
+    let (random, directory) = (&job.world.random, job.directories[0]);
+    create(&job.machines[1], directory, "status", NewNode::File).await.unwrap();
+    let mut model = Vec::new();
+    for step in 0..400 {
+        let machine = next_machine(job).await;
+        let inode = find(machine, directory, "status").await.unwrap();
+        // Some writers edit what the last one has left.
+        let truncate = !random.one_in(5);
+        let file = SimFile::open(machine, inode, OpenMode { truncate, staged: false, ..WRITE }).await.unwrap();
+        if truncate {
+            model.clear();
+        }
+        for _ in 0..random.below(3) {
+            let offset = *random.pick(&[0, 0, 0, 100, 70_000]);
+            let data = vec![step as u8 | 1; *random.pick(&[5, 200, 3000, 20_000])];
+            file.write(offset as u64, &data).await.unwrap();
+            model.resize(model.len().max(offset + data.len()), 0);
+            model[offset..][..data.len()].copy_from_slice(&data);
+        }
+        if random.one_in(10) {
+            model.resize(random.below(100_000) as usize, 0);
+            file.truncate(model.len() as u64).await.unwrap();
+        }
+        assert_eq!(file.stat().await.unwrap(), model.len() as u64, "the size in step {step}");
+        file.close().await.unwrap();
+        if random.one_in(3) {
+            assert!(read_file(next_machine(job).await, inode).await.unwrap() == model, "a read after step {step}");
         }
     }
 }

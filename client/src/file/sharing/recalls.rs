@@ -44,8 +44,8 @@ impl Files {
     }
 
     async fn act_on_recall(self: &Arc<Self>, recall: WriteRecall) -> ReturnWrites {
-        // A close may have made a spare of an appender's lease, although the file is still open.
-        let may_be_spare = self.table.find(recall.inode).is_some_and(|file| file.append_lease.lock().is_some());
+        // A close may have made a spare of the lease, although the file is still open.
+        let may_be_spare = self.table.find(recall.inode).is_some_and(|file| file.lasting_lease.lock().is_some());
         if !self.has_received_grant(recall).await || may_be_spare {
             self.grants.void(recall.inode);
         }

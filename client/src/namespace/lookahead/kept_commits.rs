@@ -1,9 +1,10 @@
-//! Carries a kept content map across this client's own append, so that the next `>>` finds it.
+//! Carries a kept content map across this client's own commit, so that the next `>` or `>>` finds
+//! it.
 //!
 //! Invariant: the map is kept only if nothing else has changed the file or its name meanwhile.
 
 use pando_types::Attr;
-use pando_types::command::{Commit, CommitContent};
+use pando_types::command::{Commit, CommitContent, FileCommit};
 use pando_types::limits::EXTENTS_PER_PAGE_MAX;
 use pando_types::request::Content;
 
@@ -12,7 +13,7 @@ use crate::namespace::Namespace;
 use crate::namespace::own_changes::ChangeMark;
 
 /// A content map that has the bytes of a running commit, and still the attributes from before.
-pub(in crate::namespace) struct AppendedContent {
+pub(in crate::namespace) struct CommittedContent {
     content: Content,
     size: u64,
     validity: Validity,
@@ -21,21 +22,23 @@ pub(in crate::namespace) struct AppendedContent {
 }
 
 impl Namespace {
-    /// Call it before the commit counts as a change. `None` unless it only appends to a kept map.
-    pub(in crate::namespace) fn begin_append(&self, commit: &Commit) -> Option<AppendedContent> {
+    /// Call it before the commit counts as a change. `None` unless it replaces a kept map, or only
+    /// appends to it.
+    pub(in crate::namespace) fn begin_commit(&self, commit: &Commit) -> Option<CommittedContent> {
         let [file] = &commit.files[..] else { return None };
-        if !file.content.appends() || file.cut.is_some() || !file.punch.is_empty() || file.moved {
+        let is_append = file.content.appends() && file.cut.is_none();
+        if !is_append && file.cut != Some(0) || !file.punch.is_empty() || file.moved {
             return None;
         }
         let mark = self.changes().mark();
         let (mut content, validity) = self.take_kept_content(file.inode)?;
-        let size = append(&mut content, &file.content)?;
-        Some(AppendedContent { content, size, validity, mark })
+        let size = if is_append { append(&mut content, &file.content)? } else { replace(&mut content, file)? };
+        Some(CommittedContent { content, size, validity, mark })
     }
 
     /// `attr` is the commit's reply. No other change of the file has ended before `mark`.
-    pub(in crate::namespace) fn end_append(&self, appended: AppendedContent, attr: &Attr, mark: ChangeMark) {
-        let AppendedContent { content, size, validity, .. } = appended;
+    pub(in crate::namespace) fn end_commit(&self, committed: CommittedContent, attr: &Attr, mark: ChangeMark) {
+        let CommittedContent { content, size, validity, .. } = committed;
         let is_only_change = attr.version == content.attr.version + 1 && attr.size == size && attr.nlink == 1;
         if is_only_change && self.changes().is_unchanged(validity.name, validity.mark) {
             self.keep_changed_content(Content { attr: attr.clone(), ..content }, Validity { mark, ..validity });
@@ -59,4 +62,17 @@ fn append(content: &mut Content, appended: &CommitContent) -> Option<u64> {
         }
         CommitContent::AppendedInline(_) | CommitContent::Extents(_) | CommitContent::Inline(_) => None,
     }
+}
+
+/// Returns the new size, or `None` if the new content is not one page of the map.
+fn replace(content: &mut Content, file: &FileCommit) -> Option<u64> {
+    let extents = file.content.extents();
+    if file.content.appends() || extents.len() > EXTENTS_PER_PAGE_MAX {
+        return None;
+    }
+    content.inline = file.content.inline().to_vec();
+    content.extents = extents.to_vec();
+    content.more = false;
+    let end = extents.last().map_or(content.inline.len() as u64, |last| last.end());
+    Some(end.max(file.size))
 }
