@@ -110,9 +110,14 @@ impl Grants {
         spares.extend(files.iter().map(|file| (*file, spare)));
     }
 
-    /// The caller has counted the file as open.
-    pub(super) fn take_spare(&self, inode: InodeId) -> Option<SpareLease> {
-        self.spares.lock().remove(&inode).filter(|spare| spare.mark.is_recent())
+    /// The caller has counted the file as open. The spare stays, so that a recall finds it.
+    pub(super) fn spare(&self, inode: InodeId) -> Option<SpareLease> {
+        self.spares.lock().get(&inode).copied().filter(|spare| spare.mark.is_recent())
+    }
+
+    /// Returns whether the file had one. An open may be about to use it.
+    pub(super) fn remove_spare(&self, inode: InodeId) -> bool {
+        self.spares.lock().remove(&inode).is_some()
     }
 }
 

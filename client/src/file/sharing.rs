@@ -139,7 +139,7 @@ impl Files {
             && (view == OpenView::Committed || !metadata.is_written_elsewhere(inode, since))
         {
             // The leader has granted it without knowing of this client's changes.
-            let spare = if takes_lease && !self.is_ahead(inode) { self.grants.take_spare(inode) } else { None };
+            let spare = if takes_lease && !self.is_ahead(inode) { self.grants.spare(inode) } else { None };
             let grant = |spare: SpareLease| WriteGrant { is_shared: spare.is_shared, ..whole_file(spare.number) };
             let lease = spare.map(|spare| (grant(spare), spare.mark));
             return Ok(OpeningPage { page, lease, since, is_shared: false, is_lasting });

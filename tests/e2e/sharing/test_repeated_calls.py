@@ -133,3 +133,22 @@ def test_replacement_takes_one_request_and_follows_other_changes(mounts, nodes, 
             (writer / "status").write_bytes(expected)
         append(nodes[number // 10] / "status", b"end")
         assert (nodes[number % 2] / "status").read_bytes() == expected + b"end"
+
+
+def test_lease_that_outlasts_a_close_ends_with_the_recall_of_a_later_one(mounts, nodes):
+    own, other = nodes[1] / "file", nodes[0] / "file"
+    own.touch()
+    wait_for_lease(mounts[1], own)
+    for _ in range(20):
+        own.write_bytes(b"old")
+        # After this change the next open asks the shard, and gets a new lease.
+        own.chmod(0o666)
+        file = os.open(own, os.O_WRONLY)
+        assert other.read_bytes() == b"old"
+        os.close(file)
+        file = os.open(own, os.O_WRONLY)
+        try:
+            os.write(file, b"new")
+            assert other.read_bytes() == b"new"
+        finally:
+            os.close(file)

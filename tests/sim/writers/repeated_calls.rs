@@ -20,6 +20,7 @@ const APPEND: OpenMode = OpenMode { append: true, staged: false, ..WRITE };
 pub async fn run(job: &Job) {
     append_in_turns(job).await;
     replace_in_turns(job).await;
+    reopen_after_a_recall(job).await;
     rename_in_turns(job).await;
 }
 
@@ -99,6 +100,30 @@ async fn replace_in_turns(job: &Job) {
         if random.one_in(3) {
             assert!(read_file(next_machine(job).await, inode).await.unwrap() == model, "a read after step {step}");
         }
+    }
+}
+
+/// The lease that outlasts a close ends with the recall of a later one.
+async fn reopen_after_a_recall(job: &Job) {
+    let (writer, reader, directory) = (&job.machines[0], &job.machines[1], job.directories[0]);
+    create(reader, directory, "reopened", NewNode::File).await.unwrap();
+    let editing = OpenMode { staged: false, ..WRITE };
+    for step in 0..20 {
+        sleep(Duration::from_millis(job.world.random.below(2000))).await;
+        let inode = find(writer, directory, "reopened").await.unwrap();
+        let file = SimFile::open(writer, inode, OpenMode { truncate: true, ..editing }).await.unwrap();
+        file.write(0, b"old").await.unwrap();
+        file.close().await.unwrap();
+        // After this change the next open asks the shard, and gets a new lease.
+        let change = AttrChange { mode: Some(0o666), ..AttrChange::default() };
+        writer.call(move |client| async move { client.setattr(inode, change, None, None).await }).await.unwrap();
+        let file = SimFile::open(writer, inode, editing).await.unwrap();
+        assert_eq!(read_file(reader, inode).await.unwrap(), b"old");
+        file.close().await.unwrap();
+        let file = SimFile::open(writer, inode, editing).await.unwrap();
+        file.write(0, b"new").await.unwrap();
+        assert_eq!(read_file(reader, inode).await.unwrap(), b"new", "in step {step}");
+        file.close().await.unwrap();
     }
 }
 

@@ -44,9 +44,11 @@ impl Files {
     }
 
     async fn act_on_recall(self: &Arc<Self>, recall: WriteRecall) -> ReturnWrites {
-        // A close may have made a spare of the lease, although the file is still open.
-        let may_be_spare = self.table.find(recall.inode).is_some_and(|file| file.lasting_lease.lock().is_some());
-        if !self.has_received_grant(recall).await || may_be_spare {
+        let is_received = self.has_received_grant(recall).await;
+        // The recall ends earlier grants too, and a close may be making a spare of this one.
+        let may_be_spare = self.grants.remove_spare(recall.inode)
+            || self.table.find(recall.inode).is_some_and(|file| file.lasting_lease.lock().is_some());
+        if !is_received || may_be_spare {
             self.grants.void(recall.inode);
         }
         let answer =
