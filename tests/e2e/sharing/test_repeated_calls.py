@@ -46,6 +46,15 @@ def append(path, line):
         file.write(line)
 
 
+def redirect(path, data):
+    """As `>` does it in a shell."""
+    file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
+    try:
+        assert os.write(file, data) == len(data)
+    finally:
+        os.close(file)
+
+
 def test_repeated_listing_asks_for_no_file_and_shows_each_change(mounts, nodes):
     expected = {f"file-{number}": 0 for number in range(FILES)}
     for name in expected:
@@ -124,13 +133,13 @@ def test_replacement_takes_one_request_and_follows_other_changes(mounts, nodes, 
     wait_for_lease(mounts[1], nodes[1] / "status")
     before = metadata_requests(mounts[1])
     for number in range(100):
-        (nodes[1] / "status").write_bytes(bytes([number]) * size)
+        redirect(nodes[1] / "status", bytes([number]) * size)
     assert metadata_requests(mounts[1]) - before < 150
 
     for number in range(30):
         for writer in (nodes[number % 3], nodes[1], nodes[1]):
             expected = os.urandom(size - number)
-            (writer / "status").write_bytes(expected)
+            redirect(writer / "status", expected)
         append(nodes[number // 10] / "status", b"end")
         assert (nodes[number % 2] / "status").read_bytes() == expected + b"end"
 
