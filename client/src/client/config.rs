@@ -93,7 +93,7 @@ pub(super) async fn open_staging(
     }
 }
 
-/// A successor needs no answer from a bucket, and waits for a directory.
+/// A successor needs no answer from the store.
 pub(super) async fn open_store(meta: &Meta, info: &MountInfo) -> Result<Store, FsError> {
     let mut wait = meta.supervisor().waits().begin(Dependency::Store);
     loop {

@@ -50,7 +50,9 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use object_store::ObjectMeta;
+use object_store::local::LocalFileSystem;
 use object_store::path::Path;
+use object_store::prefix::PrefixStore;
 use pando_types::SegmentId;
 use pando_types::request::MountInfo;
 
@@ -134,7 +136,7 @@ impl Store {
     pub async fn open_in(config: &StoreConfig, environment: Environment) -> Result<Store, SegmentError> {
         let config = config.clone();
         // Opening reads files and creates folders.
-        tokio::task::spawn_blocking(move || open_blocking(&config, &environment))
+        tokio::task::spawn_blocking(move || open_blocking(&config, &environment, open_local))
             .await
             .unwrap_or_else(|e| Err(address_error("...", &format!("opening it was interrupted: {e}"))))
     }
@@ -383,7 +385,14 @@ fn name_hash(id: SegmentId) -> u8 {
     (mixed >> 56) as u8
 }
 
-fn open_blocking(config: &StoreConfig, environment: &Environment) -> Result<Store, SegmentError> {
+/// Gets the directory and the cluster's id.
+type OpenDirectory = fn(&str, &str) -> Result<Objects, SegmentError>;
+
+fn open_blocking(
+    config: &StoreConfig,
+    environment: &Environment,
+    open_directory: OpenDirectory,
+) -> Result<Store, SegmentError> {
     let url = config.url.as_str();
     let is_allowed = |b: u8| b.is_ascii_alphanumeric() || b == b'-' || b == b'_';
     if config.cluster.is_empty() || config.cluster.len() > 64 || !config.cluster.bytes().all(is_allowed) {
@@ -391,7 +400,7 @@ fn open_blocking(config: &StoreConfig, environment: &Environment) -> Result<Stor
         return Err(address_error(url, &why));
     }
     let (mut objects, prefix) = match url.split_once("://") {
-        Some(("file", directory)) => (open_local(directory, &config.cluster)?, Path::default()),
+        Some(("file", directory)) => (open_directory(directory, &config.cluster)?, Path::default()),
         Some((scheme @ ("s3" | "gs" | "az"), rest)) => open_bucket(config, scheme, rest, environment)?,
         _ if url.contains(['@', '?']) => return Err(address_error("...", "it is of an unknown kind")),
         _ => return Err(address_error(url, "it is of an unknown kind")),
@@ -414,6 +423,14 @@ fn open_local(directory: &str, cluster: &str) -> Result<Objects, SegmentError> {
     // Reads resolve a link only once, and a put must go to the same directory.
     let root = root.canonicalize().map_err(|error| classify::classify_io(&error, directory))?;
     Ok(Objects::new(Arc::new(opened), Some(root), directory))
+}
+
+/// Makes no call on the directory, which may be missing or may hang. Each request looks for it.
+fn open_absent(directory: &str, _cluster: &str) -> Result<Objects, SegmentError> {
+    let root = Path::parse(directory).map_err(|_| SegmentError::NoDirectory { path: directory.to_owned() })?;
+    let opened = Arc::new(PrefixStore::new(LocalFileSystem::new(), root));
+    // It may be on NFS, which needs the more patient policy.
+    Ok(Objects::with_policy(opened, Some(directory.into()), directory, StoreRetryPolicy::SHARED))
 }
 
 fn open_bucket(

@@ -175,6 +175,28 @@ def test_successor_serves_without_its_staging_disk_and_its_first_server():
         assert "goes on without it" in mount.output()
 
 
+@pytest.mark.parametrize("leaves_mount_point", [False, True])
+def test_successor_serves_while_the_directory_of_the_store_is_away(leaves_mount_point):
+    with harness.cluster(nodes=1) as cluster, cluster.mounted() as other:
+        mount = cluster.mount_service()
+        (other / "old").write_bytes(DATA)
+        away = cluster.objects.rename(cluster.objects.with_name("away"))
+        try:
+            if leaves_mount_point:
+                cluster.objects.mkdir()
+            os.kill(mount.serving_pid, signal.SIGKILL)
+            assert end(run(mount, "os.mkdir('new')")) == 0
+            programs = [
+                run(mount, "assert open('old', 'rb').read() == DATA"),
+                run(mount, "open('new/model', 'wb').write(DATA)"),
+            ]
+            wait_for_outage(mount, "store")
+        finally:
+            away.rename(cluster.objects)
+        assert [end(program) for program in programs] == [0, 0]
+        assert (other / "new/model").read_bytes() == DATA
+
+
 def test_program_can_be_killed_while_a_successor_waits_and_leaves_no_lock(cluster):
     mount = cluster.mount_service()
     lock = "import fcntl; f = open('log', 'a', 1); fcntl.lockf(f, fcntl.LOCK_EX); f.write('1\\n')"

@@ -3,6 +3,8 @@
 //!
 //! Invariant: a client that expects this object reads and writes no segment before it has seen it.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use futures::TryStreamExt;
 use object_store::ObjectStoreExt;
@@ -10,9 +12,12 @@ use object_store::path::Path;
 use pando_types::request::MountInfo;
 
 use super::objects::{Objects, RequestFailure};
-use super::{Environment, Store, StoreConfig};
+use super::{Environment, Store, StoreConfig, open_absent, open_blocking};
 use crate::error::SegmentError;
 use crate::faults::StoreOperation;
+
+/// A directory that has worked before and takes longer is on a file system that hangs.
+const DIRECTORY_WAIT_MAX: Duration = Duration::from_secs(2);
 
 impl Store {
     /// Opens the store for a client, and checks the credentials and the bucket. If the store is
@@ -38,11 +43,19 @@ impl Store {
     }
 
     /// Like [`Store::connect`], with settings that have worked before. It sends no request, and
-    /// missing credentials count as an outage.
+    /// missing credentials or a missing directory count as an outage.
     #[doc(hidden)]
     pub async fn reconnect(info: &MountInfo, environment: Environment) -> Result<Store, SegmentError> {
         let environment = environment.with_default_endpoint(info.server_endpoint.clone());
-        let store = Store::find_in(&StoreConfig::from(info), environment).await?;
+        let config = StoreConfig::from(info);
+        let finding = Store::find_in(&config, environment.clone());
+        let store = if !config.url.starts_with("file://") {
+            finding.await?
+        } else if let Ok(Ok(found)) = tokio::time::timeout(DIRECTORY_WAIT_MAX, finding).await {
+            found
+        } else {
+            open_blocking(&config, &environment, open_absent)?
+        };
         let key = (store.is_bucket() && info.has_identity).then(|| store.identity_key());
         Ok(store.rebuilt(|objects| {
             objects.expected_identity = key;

@@ -112,6 +112,15 @@ impl Objects {
             Some(_) => StoreRetryPolicy::LOCAL,
             None => StoreRetryPolicy::REMOTE,
         };
+        Objects::with_policy(store, directory, name, policy)
+    }
+
+    pub(super) fn with_policy(
+        store: Arc<dyn ObjectStore>,
+        directory: Option<PathBuf>,
+        name: &str,
+        policy: StoreRetryPolicy,
+    ) -> Objects {
         let requests_max =
             if directory.is_some() { DIRECTORY_REQUESTS_MAX } else { MachineLimits::of_process().store_requests() };
         Objects {
