@@ -316,6 +316,8 @@ fn successor_merges_the_pages_that_its_predecessor_has_served() {
 #[test]
 fn ranks_keep_their_mapped_rows_through_random_faults() {
     run_seeds("writers/mappings", 3);
+    // A crash comes between a commit and its answer, while further pages are buffered.
+    Run { scenario: "writers/mappings".into(), seed: 25 }.run_in_child();
 }
 
 #[test]

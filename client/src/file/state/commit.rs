@@ -301,11 +301,9 @@ impl FileState {
 
     fn finish(&mut self, active: &ActiveCommit, attr: Attr) {
         self.commit_page_bases(attr.version, active);
+        let pieces = active.page_pieces.clone().unwrap_or_else(|| self.inherited_page_pieces(active));
         self.sealed.remove_blocks(active.sequence);
-        match &active.page_pieces {
-            Some(pieces) => self.commit_replaced_content(pieces),
-            None => self.forget_replaced_content(),
-        }
+        self.commit_replaced_content(&pieces);
         self.advance_base_by_commit(attr.version);
         self.set_committed(&active.pending, attr);
         self.events.push(LossEvent::Committed { is_clean: self.is_clean() });

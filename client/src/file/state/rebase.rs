@@ -9,6 +9,7 @@ use pando_types::{FileRange, RangeSet, Timestamp};
 
 use crate::file::state::base_map::PageBase;
 use crate::file::state::page_bases::MappedPages;
+use crate::file::state::phase::ActiveCommit;
 use crate::file::state::sealed::BlockPiece;
 use crate::file::state::{ByteSource, FileState, MissingPage};
 use crate::memory::budget::MemoryGrant;
@@ -78,6 +79,21 @@ impl FileState {
 
     pub(super) fn has_replaced_content(&self) -> bool {
         self.mapped.as_ref().is_some_and(|mapped| !mapped.replaced.is_empty())
+    }
+
+    /// The pieces that are left of a predecessor's commit. A later block may hide others, so what
+    /// that block has replaced is no longer known.
+    pub(super) fn inherited_page_pieces(&mut self, commit: &ActiveCommit) -> Vec<BlockPiece> {
+        let Some(mapped) = &mut self.mapped else { return Vec::new() };
+        let mut committed = Vec::new();
+        for piece in self.sealed.iter() {
+            if piece.block.sequence <= commit.sequence {
+                committed.push(piece.clone());
+            } else if let Some(later) = piece.clip(0, commit.pending.grown) {
+                mapped.replaced.remove(FileRange { offset: later.offset, length: later.length });
+            }
+        }
+        committed
     }
 
     /// After a commit's blocks are removed: its pieces now lie beneath the pages that were written
