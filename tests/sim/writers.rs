@@ -396,6 +396,8 @@ fn logs_lose_no_line_in_crashes_of_their_mounts() {
 #[test]
 fn acknowledged_data_appears_once_on_mounts_that_wait() {
     run_seeds("writers/waiting_all", 4);
+    // Two machines keep asking for the whole of one file.
+    Run { scenario: "writers/waiting_all".into(), seed: 84 }.run_in_child();
 }
 
 #[test]

@@ -249,7 +249,8 @@ impl Files {
                 }
             }
             Ok(FileAccess { attr, grant: Some(grant), neighbours, .. }) => {
-                if is_lasting {
+                // The recall of a void grant must not void the next one, or two writers starve.
+                if is_lasting && self.grants.is_valid(file.inode, mark) {
                     note_lasting_lease(file, grant, mark);
                 }
                 self.take_grant(file, grant, &attr, mark);

@@ -47,7 +47,7 @@ impl Files {
         let is_received = self.has_received_grant(recall).await;
         // The recall ends earlier grants too, and a close may be making a spare of this one.
         let may_be_spare = self.grants.remove_spare(recall.inode)
-            || self.table.find(recall.inode).is_some_and(|file| file.lasting_lease.lock().is_some());
+            || self.table.find(recall.inode).is_some_and(|file| file.lasting_lease.lock().take().is_some());
         if !is_received || may_be_spare {
             self.grants.void(recall.inode);
         }
