@@ -72,7 +72,8 @@ async fn append_in_turns(job: &Job) {
 }
 
 async fn replace_in_turns(job: &Job) {
-    let (random, directory) = (&job.world.random, job.directories[0]);
+    let random = &job.world.random;
+    let directory = job.directories[0];
     create(&job.machines[1], directory, "status", NewNode::File).await.unwrap();
     let mut model = Vec::new();
     for step in 0..400 {
@@ -105,7 +106,9 @@ async fn replace_in_turns(job: &Job) {
 
 /// The lease that outlasts a close ends with the recall of a later one.
 async fn reopen_after_a_recall(job: &Job) {
-    let (writer, reader, directory) = (&job.machines[0], &job.machines[1], job.directories[0]);
+    let writer = &job.machines[0];
+    let reader = &job.machines[1];
+    let directory = job.directories[0];
     create(reader, directory, "reopened", NewNode::File).await.unwrap();
     let editing = OpenMode { staged: false, ..WRITE };
     for step in 0..20 {
