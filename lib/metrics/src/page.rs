@@ -76,7 +76,7 @@ impl Page {
     }
 
     pub(crate) fn timings(&mut self, name: &str, help: &str, timings: &Timings) {
-        self.0.register(name, help, timings.histograms.clone());
+        self.0.register(name, help, timings.sample());
     }
 
     /// The text that Prometheus reads.
