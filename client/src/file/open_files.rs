@@ -211,8 +211,9 @@ impl Files {
     }
 
     pub(super) fn new_state(&self, attr: Attr, new: bool) -> FileState {
+        let buffers = self.mount_state.for_file(attr.inode).write_buffers();
         let mut state = FileState::new(attr, new, &self.budget);
-        state.use_buffers(self.write_buffers.clone());
+        state.use_buffers(buffers);
         if self.segments.store.is_far() {
             state.large_blocks_from = FAR_SMALL_BLOCKS_UNTIL;
         }
@@ -220,7 +221,7 @@ impl Files {
     }
 
     pub(super) fn file_of(&self, inode: InodeId, state: FileState) -> OpenFile {
-        OpenFile::new(inode, state, self.uncommitted.clone(), self.mount_state.clone(), self.losses.clone())
+        OpenFile::new(inode, state, self.uncommitted.clone(), self.mount_state.for_file(inode), self.losses.clone())
     }
 
     async fn empty(self: &Arc<Self>, file: &Arc<OpenFile>, kill_privileges: bool) -> Result<(), FsError> {

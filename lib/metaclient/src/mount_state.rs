@@ -12,22 +12,25 @@
 mod arena;
 mod buffers;
 mod cells;
+mod slots;
 
 use std::cell::Cell;
 use std::collections::HashMap;
 use std::fs::File;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::sys::resource::{Resource, getrlimit};
+use pando_tasks::MachineLimits;
 use pando_types::format::FormatVersion;
-use pando_types::{Format, FsError, codec};
-use parking_lot::Mutex;
+use pando_types::{Format, FsError, InodeId, codec};
+use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use arena::{Arena, CellOffset};
+use arena::{Arena, CellOffset, FreeCells};
 pub use buffers::{CellHold, WriteBuffer, WriteBuffers};
 pub use cells::CellAddress;
 
@@ -94,27 +97,54 @@ pub trait Saved: Serialize + DeserializeOwned {
 
 /// The saved state of one mount. Clones share it. The default saves nothing.
 #[derive(Clone, Default)]
-pub struct MountState(Option<Arc<SharedState>>);
+pub struct MountState {
+    shared: Option<Arc<SharedState>>,
+    /// For new records and buffers.
+    shard: ShardIndex,
+}
+
+/// Selects one of the lists of free records and of free buffers. Each list has its own lock.
+#[derive(Debug, Clone, Copy, Default)]
+struct ShardIndex(u8);
 
 struct SharedState {
     file: File,
     /// The number of processes that had the state before this one.
     predecessors: u64,
-    records: Mutex<RecordTable>,
-    buffers: WriteBuffers,
-}
-
-struct RecordTable {
     arena: Arena,
+    free: Box<[Mutex<FreeCells>]>,
     /// The predecessor's records that no owner has taken yet, by kind.
-    inherited: HashMap<u8, Vec<CellOffset>>,
+    inherited: Mutex<HashMap<u8, Vec<CellOffset>>>,
     /// During a take-over: the records that were dropped, in their order.
-    dropped: Option<Vec<CellOffset>>,
+    dropped: Mutex<Vec<CellOffset>>,
+    /// It ends under the lock of `dropped`.
+    is_taking_over: AtomicBool,
+    buffers: WriteBuffers,
 }
 
 /// Owns a record, or none. Dropping it removes the record.
 #[derive(Default)]
-pub struct StateRecord(Option<(Arc<SharedState>, CellOffset)>);
+pub struct StateRecord(Option<OwnedRecord>);
+
+struct OwnedRecord {
+    shared: Arc<SharedState>,
+    shard: ShardIndex,
+    cell: CellOffset,
+}
+
+impl ShardIndex {
+    const FIRST: ShardIndex = ShardIndex(0);
+
+    fn position(self) -> usize {
+        self.0.into()
+    }
+}
+
+impl SharedState {
+    fn lock_free_cells(&self, shard: ShardIndex) -> MutexGuard<'_, FreeCells> {
+        self.free[shard.position()].lock()
+    }
+}
 
 impl MountState {
     /// The empty state of a new mount.
@@ -126,24 +156,36 @@ impl MountState {
 
     /// Opens the state of a process that has ended.
     pub fn open(file: File) -> io::Result<MountState> {
-        let mut arena = Arena::map(&file, STATE_BYTES_MAX)?;
+        MountState::open_with_shards(file, MachineLimits::of_process().write_shards())
+    }
+
+    fn open_with_shards(file: File, shards: usize) -> io::Result<MountState> {
+        let arena = Arena::map(&file, STATE_BYTES_MAX)?;
         let mut inherited = arena.recover()?;
         if arena.follows_old_release() {
             // It has ignored these records, and has gone on writing their files.
             let outdated = [StateKind::MappedPages, StateKind::PageBase].map(|kind| inherited.remove(&(kind as u8)));
-            outdated.into_iter().flatten().flatten().for_each(|cell| arena.free(cell));
+            outdated.into_iter().flatten().flatten().for_each(|cell| arena.free_inherited(cell));
         }
         let predecessors = arena.count_owner();
-        let dropped = (predecessors > 0).then(Vec::new);
-        let records = Mutex::new(RecordTable { arena, inherited, dropped });
         // Under a lower limit, the records end before the buffers would begin.
         let is_whole = file.metadata()?.len() >= STATE_BYTES_MAX;
         let buffers = if is_whole {
-            WriteBuffers::open(file.try_clone()?, STATE_BYTES_MAX, file_bytes_max()?)?
+            WriteBuffers::open(file.try_clone()?, STATE_BYTES_MAX, file_bytes_max()?, shards)?
         } else {
             WriteBuffers::default()
         };
-        Ok(MountState(Some(Arc::new(SharedState { file, predecessors, records, buffers }))))
+        let shared = SharedState {
+            file,
+            predecessors,
+            arena,
+            free: (0..shards).map(|_| Mutex::default()).collect(),
+            inherited: Mutex::new(inherited),
+            dropped: Mutex::default(),
+            is_taking_over: AtomicBool::new(predecessors > 0),
+            buffers,
+        };
+        Ok(MountState { shared: Some(Arc::new(shared)), shard: ShardIndex::FIRST })
     }
 
     /// Like [`MountState::open`], after this many crashes in all. If successors keep dying, as for
@@ -157,17 +199,28 @@ impl MountState {
         MountState::open(file)
     }
 
+    /// The same state, for the records and buffers of a file's writes. Most other files then use
+    /// other locks.
+    pub fn for_file(&self, inode: InodeId) -> MountState {
+        MountState { shared: self.shared.clone(), shard: self.shard_of(inode) }
+    }
+
+    fn shard_of(&self, inode: InodeId) -> ShardIndex {
+        let shards = self.shared.as_ref().map_or(1, |shared| shared.free.len());
+        ShardIndex(u8::try_from(inode.0 % shards as u64).expect("there are few shards"))
+    }
+
     pub fn write_buffers(&self) -> WriteBuffers {
-        self.0.as_ref().map(|shared| shared.buffers.clone()).unwrap_or_default()
+        self.shared.as_ref().map(|shared| shared.buffers.of_shard(self.shard)).unwrap_or_default()
     }
 
     /// The file to pass to a successor.
     pub fn file(&self) -> Option<&File> {
-        self.0.as_ref().map(|shared| &shared.file)
+        self.shared.as_ref().map(|shared| &shared.file)
     }
 
     pub fn is_enabled(&self) -> bool {
-        self.0.is_some()
+        self.shared.is_some()
     }
 
     pub fn is_inherited(&self) -> bool {
@@ -176,12 +229,12 @@ impl MountState {
 
     /// False if a record has found no room, so that nobody can take over.
     pub fn is_complete(&self) -> bool {
-        self.0.as_ref().is_some_and(|shared| shared.records.lock().arena.is_complete())
+        self.shared.as_ref().is_some_and(|shared| shared.arena.is_complete())
     }
 
     /// A counter that starts here gives only numbers above those of all predecessors.
     pub fn first_number(&self) -> u64 {
-        self.0.as_ref().map_or(0, |shared| shared.predecessors << NUMBER_BITS)
+        self.shared.as_ref().map_or(0, |shared| shared.predecessors << NUMBER_BITS)
     }
 
     /// Adds a record.
@@ -193,15 +246,16 @@ impl MountState {
 
     /// Replaces the content of a record in one step.
     pub fn save<T: Saved>(&self, record: &mut StateRecord, value: impl FnOnce() -> T) {
-        let Some(shared) = &self.0 else { return };
+        let Some(shared) = &self.shared else { return };
         let bytes = codec::encode_into(BUFFER.take(), VERSION, &value());
-        let replaced = record.0.as_ref().map(|(_, cell)| *cell);
-        let cell = shared.records.lock().arena.write(T::KIND as u8, &bytes, replaced);
+        let replaced = record.0.as_ref().map(|owned| owned.cell);
+        let shard = record.0.as_ref().map_or(self.shard, |owned| owned.shard);
+        let cell = shared.arena.write(&mut shared.lock_free_cells(shard), T::KIND as u8, &bytes, replaced);
         if bytes.capacity() <= BUFFER_BYTES_MAX {
             BUFFER.set(bytes);
         }
         let Some(cell) = cell else { return };
-        record.0.get_or_insert_with(|| (shared.clone(), cell)).1 = cell;
+        record.0.get_or_insert_with(|| OwnedRecord { shared: shared.clone(), shard, cell }).cell = cell;
     }
 
     /// Takes the predecessor's records of one kind, in no particular order.
@@ -211,19 +265,20 @@ impl MountState {
 
     /// Like [`MountState::inherit`], for records that are too many to hold their contents at once.
     pub fn inherit_unread(&self, kind: StateKind) -> impl ExactSizeIterator<Item = StateRecord> {
-        let cells = self.0.as_ref().and_then(|shared| shared.records.lock().inherited.remove(&(kind as u8)));
-        cells.unwrap_or_default().into_iter().map(|cell| StateRecord(self.0.clone().zip(Some(cell))))
+        let cells = self.shared.as_ref().and_then(|shared| shared.inherited.lock().remove(&(kind as u8)));
+        let own = |cell| StateRecord(self.shared.clone().map(|shared| OwnedRecord { shared, shard: self.shard, cell }));
+        cells.unwrap_or_default().into_iter().map(own)
     }
 
     /// Removes the records that were dropped so far. Call it before the first request.
     pub fn finish_take_over(&self) {
-        let Some(shared) = &self.0 else { return };
-        let mut records = shared.records.lock();
-        debug_assert!(records.inherited.is_empty(), "no owner took the kinds {:?}", records.inherited.keys());
-        for cell in records.dropped.take().unwrap_or_default() {
-            records.arena.free(cell);
-        }
-        records.arena.note_serving();
+        let Some(shared) = &self.shared else { return };
+        let inherited = shared.inherited.lock();
+        debug_assert!(inherited.is_empty(), "no owner took the kinds {:?}", inherited.keys());
+        let mut dropped = shared.dropped.lock();
+        std::mem::take(&mut *dropped).into_iter().for_each(|cell| shared.arena.free_inherited(cell));
+        shared.is_taking_over.store(false, Ordering::Release);
+        shared.arena.note_serving();
         shared.buffers.free_left();
     }
 }
@@ -239,25 +294,31 @@ impl StateRecord {
 
     /// The content of a record that exists.
     pub fn read<T: Saved>(&self) -> Result<T, FsError> {
-        let (shared, cell) = self.0.as_ref().expect("the record exists");
-        let value = codec::decode(Format::MountState, shared.records.lock().arena.content(*cell));
+        let owned = self.0.as_ref().expect("the record exists");
+        let value = codec::decode(Format::MountState, owned.shared.arena.content(owned.cell));
         value.map_err(|error| FsError::bug(format!("a mount's record of kind {:?} is unreadable: {error}", T::KIND)))
     }
 
     /// Removes the record even during a take-over. No successor may need it.
     pub fn remove_at_once(mut self) {
-        if let Some((shared, cell)) = self.0.take() {
-            shared.records.lock().arena.free(cell);
-        }
+        self.0.take().into_iter().for_each(OwnedRecord::free);
     }
 
     pub fn remove(&mut self) {
-        let Some((shared, cell)) = self.0.take() else { return };
-        let mut records = shared.records.lock();
-        match &mut records.dropped {
-            Some(dropped) => dropped.push(cell),
-            None => records.arena.free(cell),
+        let Some(owned) = self.0.take() else { return };
+        if owned.shared.is_taking_over.load(Ordering::Acquire) {
+            let mut dropped = owned.shared.dropped.lock();
+            if owned.shared.is_taking_over.load(Ordering::Relaxed) {
+                return dropped.push(owned.cell);
+            }
         }
+        owned.free();
+    }
+}
+
+impl OwnedRecord {
+    fn free(self) {
+        self.shared.arena.free(&mut self.shared.lock_free_cells(self.shard), self.cell);
     }
 }
 
@@ -305,6 +366,30 @@ mod tests {
         inherit(8).unwrap().0.finish_take_over();
         assert!((9..=16).all(|crashes| inherit(crashes).is_some()));
         assert!(inherit(17).is_none());
+    }
+
+    #[test]
+    fn files_save_their_records_while_other_shards_are_locked() {
+        let file = MountState::create().unwrap().file().unwrap().try_clone().unwrap();
+        let state = MountState::open_with_shards(file, 4).unwrap();
+        state.finish_take_over();
+        let shared = state.shared.clone().unwrap();
+        let _first = shared.lock_free_cells(ShardIndex::FIRST);
+        let save_often = |inode: u64| {
+            let state = state.for_file(InodeId(inode));
+            let mut record = StateRecord::default();
+            for round in 0..=10_000 {
+                drop(state.add(|| "x".repeat(round % 200)));
+                state.save(&mut record, || format!("{inode}:{round}"));
+            }
+            record
+        };
+        let _records = std::thread::scope(|scope| {
+            [1, 2, 3, 5].map(|inode| scope.spawn(move || save_often(inode))).map(|thread| thread.join().unwrap())
+        });
+        let mut contents = Vec::from_iter(successor(&state).inherit::<String>().unwrap().into_iter().map(|it| it.0));
+        contents.sort();
+        assert_eq!(contents, ["1:10000", "2:10000", "3:10000", "5:10000"]);
     }
 
     #[test]

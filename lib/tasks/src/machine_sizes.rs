@@ -61,6 +61,11 @@ impl MachineLimits {
         self.fuse_threads()
     }
 
+    /// The shards of a mount's write buffers and saved state. Each keeps up to 4 MiB of its own.
+    pub fn write_shards(self) -> usize {
+        (self.cores / 4).clamp(1, 32)
+    }
+
     /// The memory for the checksums of segments. 8 MiB cover about 110 GiB of data.
     pub fn checksum_cache_bytes(buffer_bytes: u64) -> usize {
         (buffer_bytes / 64).clamp(8 << 20, 256 << 20) as usize
@@ -106,9 +111,9 @@ mod tests {
     fn small_machine_keeps_small_sizes() {
         let threads = |cores| {
             let machine = MachineLimits { cores, descriptors: 1024 };
-            [machine.malloc_arenas(), machine.library_threads(), machine.database_jobs()]
+            [machine.malloc_arenas(), machine.library_threads(), machine.database_jobs(), machine.write_shards()]
         };
-        assert_eq!([2, 200].map(threads), [[2, 2, 2], [32, 12, 16]]);
+        assert_eq!([2, 200].map(threads), [[2, 2, 2, 1], [32, 12, 16, 32]]);
         assert_eq!([2, 200].map(|cores| MachineLimits { cores, descriptors: 0 }.directory_transfer_factor()), [1, 8]);
         assert_eq!([64 << 20, 16 << 30].map(MachineLimits::checksum_cache_bytes), [8 << 20, 256 << 20]);
         assert_eq!([0, 128 << 30, 2 << 40].map(MachineLimits::database_cache_bytes), [256 << 20, 2 << 30, 16 << 30]);

@@ -1,7 +1,11 @@
 //! The memory for written data. It follows the records in the state's file, so it outlives a crash.
 //!
-//! Not here: which cells are free (`cells.rs`), and the records that name the cells.
-//! Invariants: a cell has one owner. Nobody writes a cell after it is frozen.
+//! Each file takes its buffers from one shard, so writers of different files seldom share a lock.
+//! Not here: what is free (`cells.rs` and `slots.rs`), and the records that name the cells.
+//!
+//! Invariants:
+//! - A cell has one owner. Nobody writes a cell after it is frozen.
+//! - Shards are locked in their order, and before the pool.
 
 use std::fs::File;
 use std::io;
@@ -11,9 +15,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use memmap2::{Advice, MmapOptions, MmapRaw, UncheckedAdvice};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 
-use super::cells::{CellAddress, CellTable, SLOT_BYTES};
+use super::ShardIndex;
+use super::cells::{CellAddress, CellTable};
+use super::slots::{SLOT_BYTES, SlotTable};
 
 /// The file grows by this many slots, which are one mapping.
 const EXTENT_SLOTS: u32 = 1024;
@@ -21,7 +27,10 @@ const EXTENT_BYTES: u64 = EXTENT_SLOTS as u64 * SLOT_BYTES as u64;
 
 /// Gives out write buffers. Clones share their memory. The default takes it from the heap.
 #[derive(Clone, Default)]
-pub struct WriteBuffers(Option<Arc<SharedBuffers>>);
+pub struct WriteBuffers {
+    shared: Option<Arc<SharedBuffers>>,
+    shard: ShardIndex,
+}
 
 struct SharedBuffers {
     file: File,
@@ -30,17 +39,26 @@ struct SharedBuffers {
     /// The limit of the process for the size of a file.
     file_bytes_max: u64,
     pool: Mutex<BufferPool>,
+    shards: Box<[Mutex<BufferShard>]>,
 }
 
 #[derive(Default)]
 struct BufferPool {
-    extents: Vec<MmapRaw>,
+    extents: Vec<Arc<MmapRaw>>,
+    slots: SlotTable,
+}
+
+#[derive(Default)]
+struct BufferShard {
+    /// A copy of the pool's, from when the shard last took a slot.
+    extents: Vec<Arc<MmapRaw>>,
     cells: CellTable,
 }
 
 /// Dropping it frees the cell.
 struct OwnedCell {
     buffers: Arc<SharedBuffers>,
+    shard: ShardIndex,
     address: CellAddress,
     memory: NonNull<u8>,
 }
@@ -64,20 +82,25 @@ pub struct CellHold(Arc<OwnedCell>);
 
 impl WriteBuffers {
     /// Maps what predecessors have left beyond `start`. It stays in use until [`Self::free_left`].
-    pub(super) fn open(file: File, start: u64, file_bytes_max: u64) -> io::Result<WriteBuffers> {
+    pub(super) fn open(file: File, start: u64, file_bytes_max: u64, shards: usize) -> io::Result<WriteBuffers> {
         let extents = file.metadata()?.len().saturating_sub(start) / EXTENT_BYTES;
-        let shared = SharedBuffers { file, start, file_bytes_max, pool: Mutex::default() };
+        let shards = (0..shards).map(|_| Mutex::default()).collect();
+        let shared = SharedBuffers { file, start, file_bytes_max, pool: Mutex::default(), shards };
         for _ in 0..extents {
             let mut pool = shared.pool.lock();
             shared.map_extent(&mut pool)?;
-            pool.cells.add_left(EXTENT_SLOTS);
+            pool.slots.add_left(EXTENT_SLOTS);
         }
-        Ok(WriteBuffers(Some(Arc::new(shared))))
+        Ok(WriteBuffers { shared: Some(Arc::new(shared)), shard: ShardIndex::FIRST })
+    }
+
+    pub(super) fn of_shard(&self, shard: ShardIndex) -> WriteBuffers {
+        WriteBuffers { shared: self.shared.clone(), shard }
     }
 
     /// An empty buffer. `capacity` is a power of two from 512 to 64 KiB.
     pub fn take(&self, capacity: usize) -> WriteBuffer {
-        WriteBuffer(match self.0.as_ref().and_then(|shared| shared.take_cell(capacity)) {
+        WriteBuffer(match self.shared.as_ref().and_then(|shared| shared.take_cell(self.shard, capacity)) {
             Some(cell) => BufferMemory::Shared { cell, length: 0 },
             None => BufferMemory::Heap(Vec::with_capacity(capacity)),
         })
@@ -85,35 +108,39 @@ impl WriteBuffers {
 
     /// A buffer that a predecessor has filled. `None` if it is gone, or has an owner already.
     pub fn inherit(&self, address: CellAddress, length: usize) -> Option<WriteBuffer> {
-        let shared = self.0.as_ref()?;
-        let mut pool = shared.pool.lock();
-        if !pool.cells.take_left(address) {
-            return None;
-        }
-        let cell = shared.own(&pool, address);
-        drop(pool);
+        let cell = self.shared.as_ref()?.inherit_cell(address)?;
         (length <= address.bytes()).then_some(WriteBuffer(BufferMemory::Shared { cell, length }))
     }
 
     /// Frees the predecessors' cells that nobody has inherited.
     pub(super) fn free_left(&self) {
-        self.0.iter().for_each(|shared| shared.pool.lock().cells.free_left());
+        let Some(shared) = &self.shared else { return };
+        shared.lock_shard(ShardIndex::FIRST).cells.free_left();
+        shared.pool.lock().slots.free_left();
     }
 
     /// The memory that is kept for the next buffers.
     pub fn idle_bytes(&self) -> u64 {
-        self.0.as_ref().map_or(0, |shared| shared.pool.lock().cells.idle_slots() as u64 * SLOT_BYTES as u64)
+        let Some(shared) = &self.shared else { return 0 };
+        let in_shards: usize = shared.shards.iter().map(|shard| shard.lock().cells.idle_slots()).sum();
+        (in_shards + shared.pool.lock().slots.idle_slots()) as u64 * SLOT_BYTES as u64
     }
 
     /// The idle memory that no buffer has needed since the last call.
     pub fn take_unneeded_bytes(&self) -> u64 {
-        self.0.as_ref().map_or(0, |shared| shared.pool.lock().cells.take_unneeded() as u64 * SLOT_BYTES as u64)
+        let Some(shared) = &self.shared else { return 0 };
+        shared.collect_spare_slots();
+        shared.pool.lock().slots.take_unneeded() as u64 * SLOT_BYTES as u64
     }
 
     /// Returns up to this much idle memory to the system. That takes about 0.3 s per GiB.
     pub fn release(&self, bytes: u64) {
-        let Some(shared) = &self.0 else { return };
+        let Some(shared) = &self.shared else { return };
         let mut slots = bytes.div_ceil(SLOT_BYTES as u64);
+        let idle_slots = shared.pool.lock().slots.idle_slots();
+        if slots > idle_slots as u64 {
+            shared.collect_spare_slots();
+        }
         // The lock is free between two steps, so writers wait only for one.
         while let released @ 1.. = shared.release_some(slots) {
             slots -= released;
@@ -122,36 +149,65 @@ impl WriteBuffers {
 
     /// Cuts the buffers off the file, if none is in use. Release 0.3.0 opens no file with them.
     pub fn remove_if_unused(&self) {
-        let Some(shared) = &self.0 else { return };
+        let Some(shared) = &self.shared else { return };
+        let mut shards = Vec::from_iter(shared.shards.iter().map(Mutex::lock));
         let mut pool = shared.pool.lock();
-        if !pool.extents.is_empty() && pool.cells.is_unused() && shared.file.set_len(shared.start).is_ok() {
+        shards.iter_mut().for_each(|shard| shard.cells.return_spare(&mut pool.slots));
+        if !pool.extents.is_empty() && pool.slots.is_unused() && shared.file.set_len(shared.start).is_ok() {
+            shards.iter_mut().for_each(|shard| shard.extents.clear());
             *pool = BufferPool::default();
         }
     }
 }
 
 impl SharedBuffers {
-    fn take_cell(self: &Arc<Self>, bytes: usize) -> Option<Arc<OwnedCell>> {
-        let mut pool = self.pool.lock();
-        let taken = match pool.cells.take(bytes) {
+    fn lock_shard(&self, shard: ShardIndex) -> MutexGuard<'_, BufferShard> {
+        self.shards[shard.position()].lock()
+    }
+
+    fn take_cell(self: &Arc<Self>, index: ShardIndex, bytes: usize) -> Option<Arc<OwnedCell>> {
+        let mut shard = self.lock_shard(index);
+        let taken = match shard.cells.take(bytes) {
             Some(taken) => taken,
             None => {
-                self.grow(&mut pool).ok()?;
-                pool.cells.take(bytes).expect("a new extent has free slots")
+                self.refill(&mut shard).ok()?;
+                shard.cells.take(bytes).expect("the shard has spare slots")
             }
         };
-        let cell = self.own(&pool, taken.address);
-        drop(pool);
+        let memory = shard.memory_of(taken.address);
+        drop(shard);
+        let cell = OwnedCell { buffers: self.clone(), shard: index, address: taken.address, memory };
         if !taken.has_memory {
             cell.populate();
         }
-        Some(cell)
+        Some(Arc::new(cell))
     }
 
-    fn own(self: &Arc<Self>, pool: &BufferPool, address: CellAddress) -> Arc<OwnedCell> {
-        let (extent, offset) = pool.locate(address.slot());
-        let memory = NonNull::new(extent.as_mut_ptr().wrapping_add(offset + address.offset_in_slot()));
-        Arc::new(OwnedCell { buffers: self.clone(), address, memory: memory.expect("a mapping has an address") })
+    /// A slot may have cells of several files, so one shard gets all slots of the predecessors.
+    fn inherit_cell(self: &Arc<Self>, address: CellAddress) -> Option<Arc<OwnedCell>> {
+        let mut shard = self.lock_shard(ShardIndex::FIRST);
+        let mut pool = self.pool.lock();
+        if !shard.cells.take_left(&mut pool.slots, address) {
+            return None;
+        }
+        shard.follow_extents(&pool);
+        let memory = shard.memory_of(address);
+        Some(Arc::new(OwnedCell { buffers: self.clone(), shard: ShardIndex::FIRST, address, memory }))
+    }
+
+    fn refill(&self, shard: &mut BufferShard) -> io::Result<()> {
+        let mut pool = self.pool.lock();
+        while !shard.cells.refill(&mut pool.slots) {
+            self.grow(&mut pool)?;
+        }
+        shard.follow_extents(&pool);
+        Ok(())
+    }
+
+    fn collect_spare_slots(&self) {
+        for shard in &self.shards {
+            shard.lock().cells.return_spare(&mut self.pool.lock().slots);
+        }
     }
 
     fn grow(&self, pool: &mut BufferPool) -> io::Result<()> {
@@ -162,7 +218,7 @@ impl SharedBuffers {
         }
         self.file.set_len(end)?;
         self.map_extent(pool)?;
-        pool.cells.add_empty(EXTENT_SLOTS);
+        pool.slots.add_empty(EXTENT_SLOTS);
         Ok(())
     }
 
@@ -171,7 +227,7 @@ impl SharedBuffers {
         let extent = MmapOptions::new().offset(offset).len(EXTENT_BYTES as usize).map_raw(&self.file)?;
         // A core dump would have the files of all users, and would fill the holes.
         extent.advise(Advice::DontDump).ok();
-        pool.extents.push(extent);
+        pool.extents.push(Arc::new(extent));
         Ok(())
     }
 
@@ -180,9 +236,9 @@ impl SharedBuffers {
         /// Half a millisecond.
         const STEP_SLOTS: u32 = 32;
         let mut pool = self.pool.lock();
-        let slots = pool.cells.empty_last_idle(slots_max.min(STEP_SLOTS.into()) as u32, EXTENT_SLOTS);
+        let slots = pool.slots.empty_last_idle(slots_max.min(STEP_SLOTS.into()) as u32, EXTENT_SLOTS);
         if !slots.is_empty() {
-            let (extent, offset) = pool.locate(slots.start);
+            let (extent, offset) = locate(&pool.extents, slots.start);
             // SAFETY: these slots have no cell, and the lock keeps them so.
             unsafe { extent.unchecked_advise_range(UncheckedAdvice::Remove, offset, slots.len() * SLOT_BYTES) }.ok();
         }
@@ -190,11 +246,21 @@ impl SharedBuffers {
     }
 }
 
-impl BufferPool {
-    /// A slot's extent, and its offset there.
-    fn locate(&self, slot: u32) -> (&MmapRaw, usize) {
-        (&self.extents[(slot / EXTENT_SLOTS) as usize], (slot % EXTENT_SLOTS) as usize * SLOT_BYTES)
+impl BufferShard {
+    fn follow_extents(&mut self, pool: &BufferPool) {
+        self.extents.extend_from_slice(&pool.extents[self.extents.len()..]);
     }
+
+    fn memory_of(&self, address: CellAddress) -> NonNull<u8> {
+        let (extent, offset) = locate(&self.extents, address.slot());
+        let memory = extent.as_mut_ptr().wrapping_add(offset + address.offset_in_slot());
+        NonNull::new(memory).expect("a mapping has an address")
+    }
+}
+
+/// A slot's extent, and its offset there.
+fn locate(extents: &[Arc<MmapRaw>], slot: u32) -> (&MmapRaw, usize) {
+    (&extents[(slot / EXTENT_SLOTS) as usize], (slot % EXTENT_SLOTS) as usize * SLOT_BYTES)
 }
 
 impl OwnedCell {
@@ -209,7 +275,11 @@ impl OwnedCell {
 
 impl Drop for OwnedCell {
     fn drop(&mut self) {
-        self.buffers.pool.lock().cells.free(self.address);
+        let mut shard = self.buffers.lock_shard(self.shard);
+        shard.cells.free(self.address);
+        if shard.cells.has_surplus() {
+            shard.cells.return_surplus(&mut self.buffers.pool.lock().slots);
+        }
     }
 }
 
@@ -304,7 +374,7 @@ mod tests {
     }
 
     fn open(file: &File) -> WriteBuffers {
-        WriteBuffers::open(file.try_clone().unwrap(), 0, u64::MAX).unwrap()
+        WriteBuffers::open(file.try_clone().unwrap(), 0, u64::MAX, 4).unwrap()
     }
 
     #[test]
@@ -354,8 +424,42 @@ mod tests {
     }
 
     #[test]
+    fn shard_with_spare_slots_needs_no_other_lock() {
+        let buffers = open(&new_file()).of_shard(ShardIndex(1));
+        drop(buffers.take(512));
+        let shared = buffers.shared.clone().unwrap();
+        let _pool = shared.pool.lock();
+        let _other = shared.lock_shard(ShardIndex::FIRST);
+        let taken = Vec::from_iter((0..16).map(|_| buffers.take(SLOT_BYTES)));
+        assert!(taken.iter().all(|buffer| buffer.hold().is_some()));
+    }
+
+    #[test]
+    fn concurrent_shards_keep_their_bytes_while_memory_is_released() {
+        let file = new_file();
+        let buffers = open(&file);
+        let write_and_check = |buffers: WriteBuffers, byte: u8| {
+            for round in 0..20 {
+                let mut taken = Vec::from_iter((0..300).map(|_| buffers.take(SLOT_BYTES >> (round % 3))));
+                taken.iter_mut().for_each(|buffer| buffer.put(0, &[byte; 4096]));
+                buffers.release(buffers.take_unneeded_bytes());
+                buffers.remove_if_unused();
+                assert!(taken.iter().all(|buffer| buffer[..] == [byte; 4096]));
+            }
+        };
+        std::thread::scope(|scope| {
+            for number in 0..8 {
+                let buffers = buffers.of_shard(ShardIndex(number % 4));
+                scope.spawn(move || write_and_check(buffers, number + 1));
+            }
+        });
+        buffers.release(buffers.idle_bytes());
+        assert_eq!(file.metadata().unwrap().blocks(), 0);
+    }
+
+    #[test]
     fn buffers_come_from_the_heap_beyond_the_limit_of_a_file() {
-        let mut buffer = WriteBuffers::open(new_file(), 0, 1 << 20).unwrap().take(512);
+        let mut buffer = WriteBuffers::open(new_file(), 0, 1 << 20, 1).unwrap().take(512);
         buffer.put(1, b"heap");
         assert!(buffer.hold().is_none() && buffer[..] == *b"\0heap");
     }

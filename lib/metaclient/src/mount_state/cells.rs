@@ -1,15 +1,18 @@
-//! Which cells of the write buffers are in use. A slot is divided into cells of one size.
+//! Which cells of one shard of the write buffers are in use. A slot has cells of one size.
 //!
-//! This module is pure. Invariant: each slot is in exactly one of the table's four states.
+//! This module is pure. Not here: the slots that no shard has (`slots.rs`).
+//! Invariant: each slot of the shard is either used or spare.
 
 use std::collections::{BTreeSet, HashMap};
-use std::ops::Range;
 
 use ahash::RandomState;
 use serde::{Deserialize, Serialize};
 
-/// The largest cell.
-pub(super) const SLOT_BYTES: usize = 64 << 10;
+use super::slots::{FreeSlot, SLOT_BYTES, SlotTable};
+
+/// A shard takes and returns this many slots at once, so a stream needs the shared table once for
+/// 2 MiB.
+const BATCH_SLOTS: usize = 32;
 /// A slot has 1, 2, 4 and up to 128 cells.
 const SIZE_CLASSES: usize = 8;
 
@@ -30,18 +33,11 @@ pub(super) struct TakenCell {
 
 #[derive(Default)]
 pub(super) struct CellTable {
-    slots: u32,
     used: HashMap<u32, UsedSlot, RandomState>,
-    /// Slots without cells that still have memory.
-    idle: BTreeSet<u32>,
-    /// Slots without memory.
-    empty: BTreeSet<u32>,
-    /// Slots of a predecessor.
-    left: BTreeSet<u32>,
     /// For each class: the used slots that have a free cell.
     partial: [BTreeSet<u32>; SIZE_CLASSES],
-    /// The least number of idle slots since it was last asked for.
-    idle_min: usize,
+    /// The last one is used next.
+    spare: Vec<FreeSlot>,
 }
 
 struct UsedSlot {
@@ -73,36 +69,48 @@ impl UsedSlot {
 }
 
 impl CellTable {
-    pub fn add_empty(&mut self, slots: u32) {
-        self.empty.extend(self.slots..self.slots + slots);
-        self.slots += slots;
-    }
-
-    pub fn add_left(&mut self, slots: u32) {
-        self.left.extend(self.slots..self.slots + slots);
-        self.slots += slots;
-    }
-
-    /// Prefers low slots, so that the high ones stay idle and can be released together.
+    /// `None` if the shard needs more slots.
     pub fn take(&mut self, bytes: usize) -> Option<TakenCell> {
         assert!(bytes.is_power_of_two() && (SLOT_BYTES >> (SIZE_CLASSES - 1)..=SLOT_BYTES).contains(&bytes));
         let class = (SLOT_BYTES / bytes).ilog2() as u8;
-        let written = self.partial[usize::from(class)].first().copied().or_else(|| self.idle.pop_first());
-        let slot = written.or_else(|| self.empty.pop_first())?;
-        self.idle_min = self.idle_min.min(self.idle.len());
+        let partial = self.partial[usize::from(class)].first().map(|&number| FreeSlot { number, has_memory: true });
+        let FreeSlot { number: slot, has_memory } = partial.or_else(|| self.spare.pop())?;
         let used = self.used.entry(slot).or_insert(UsedSlot { class, cells: 0, is_left: false });
         let index = used.cells.trailing_ones() as u8;
         used.cells |= 1 << index;
         self.file_slot(slot);
-        Some(TakenCell { address: CellAddress { slot, class, index }, has_memory: written.is_some() })
+        Some(TakenCell { address: CellAddress { slot, class, index }, has_memory })
+    }
+
+    /// Returns false if the table has no slot left.
+    pub fn refill(&mut self, slots: &mut SlotTable) -> bool {
+        self.spare.extend(slots.take(BATCH_SLOTS).into_iter().rev());
+        !self.spare.is_empty()
+    }
+
+    pub fn has_surplus(&self) -> bool {
+        self.spare.len() >= 2 * BATCH_SLOTS
+    }
+
+    pub fn return_surplus(&mut self, slots: &mut SlotTable) {
+        slots.put_back(self.spare.drain(..self.spare.len().saturating_sub(BATCH_SLOTS)));
+    }
+
+    pub fn return_spare(&mut self, slots: &mut SlotTable) {
+        slots.put_back(self.spare.drain(..));
+    }
+
+    /// The spare slots that have memory.
+    pub fn idle_slots(&self) -> usize {
+        self.spare.iter().filter(|slot| slot.has_memory).count()
     }
 
     /// Returns false unless the address is a free cell in a slot of a predecessor.
-    pub fn take_left(&mut self, CellAddress { slot, class, index }: CellAddress) -> bool {
+    pub fn take_left(&mut self, slots: &mut SlotTable, CellAddress { slot, class, index }: CellAddress) -> bool {
         if usize::from(class) >= SIZE_CLASSES || u32::from(index) >= 1 << class {
             return false;
         }
-        if self.left.remove(&slot) {
+        if slots.take_left(slot) {
             self.used.insert(slot, UsedSlot { class, cells: 0, is_left: true });
         }
         match self.used.get_mut(&slot) {
@@ -115,7 +123,6 @@ impl CellTable {
     }
 
     pub fn free_left(&mut self) {
-        self.idle.append(&mut self.left);
         self.used.values_mut().for_each(|used| used.is_left = false);
         for slot in Vec::from_iter(self.used.keys().copied()) {
             self.file_slot(slot);
@@ -140,39 +147,15 @@ impl CellTable {
         }
         if used.cells == 0 && !used.is_left {
             self.used.remove(&slot);
-            self.idle.insert(slot);
+            self.spare.push(FreeSlot { number: slot, has_memory: true });
         }
-    }
-
-    pub fn is_unused(&self) -> bool {
-        self.used.is_empty() && self.left.is_empty()
-    }
-
-    pub fn idle_slots(&self) -> usize {
-        self.idle.len()
-    }
-
-    /// The number of slots that have been idle since the last call.
-    pub fn take_unneeded(&mut self) -> usize {
-        std::mem::replace(&mut self.idle_min, self.idle.len())
-    }
-
-    /// Counts the last adjacent idle slots as empty. They lie within one extent.
-    pub fn empty_last_idle(&mut self, slots_max: u32, extent_slots: u32) -> Range<u32> {
-        let Some(&last) = self.idle.last() else { return 0..0 };
-        let lowest = (last + 1).saturating_sub(slots_max).max(last - last % extent_slots);
-        let mut first = last + 1;
-        while first > lowest && self.idle.remove(&(first - 1)) {
-            first -= 1;
-        }
-        self.empty.extend(first..=last);
-        self.idle_min = self.idle_min.min(self.idle.len());
-        first..last + 1
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::ops::Range;
+
     use super::*;
 
     fn range_of(address: CellAddress) -> Range<usize> {
@@ -181,33 +164,48 @@ mod tests {
     }
 
     #[test]
-    fn cells_never_overlap_and_all_slots_come_back() {
-        let mut table = CellTable::default();
-        table.add_empty(300);
-        let mut taken: Vec<CellAddress> = Vec::new();
-        for step in 0..5000_usize {
+    fn cells_of_all_shards_never_overlap_and_all_slots_come_back() {
+        let mut slots = SlotTable::default();
+        slots.add_empty(600);
+        let mut shards: [CellTable; 3] = Default::default();
+        let mut taken: Vec<(usize, CellAddress)> = Vec::new();
+        for step in 0..20_000_usize {
             let random = step.wrapping_mul(2_654_435_761) >> 7;
-            if taken.len() == 300 || (random % 5 < 2 && !taken.is_empty()) {
-                table.free(taken.swap_remove(random % taken.len()));
-                table.empty_last_idle(random as u32 % 3, 100);
+            let frees_of_five = if step / 1000 % 2 == 0 { 1 } else { 4 };
+            if taken.len() == 400 || (random % 5 < frees_of_five && !taken.is_empty()) {
+                let (shard, address) = taken.swap_remove(random % taken.len());
+                shards[shard].free(address);
+                if shards[shard].has_surplus() {
+                    shards[shard].return_surplus(&mut slots);
+                }
+                slots.empty_last_idle(random as u32 % 3, 100);
                 continue;
             }
-            let address = table.take(512 << (random % 8)).unwrap().address;
-            let new = range_of(address);
-            assert!(taken.iter().map(|other| range_of(*other)).all(|old| old.end <= new.start || new.end <= old.start));
-            taken.push(address);
+            let shard = &mut shards[random % 3];
+            let bytes = SLOT_BYTES.min(512 << (random % 32));
+            let cell = shard.take(bytes).unwrap_or_else(|| {
+                assert!(shard.refill(&mut slots));
+                shard.take(bytes).unwrap()
+            });
+            let new = range_of(cell.address);
+            let mut others = taken.iter().map(|(_, other)| range_of(*other));
+            assert!(others.all(|old| old.end <= new.start || new.end <= old.start));
+            taken.push((random % 3, cell.address));
         }
-        taken.into_iter().for_each(|address| table.free(address));
-        assert!(table.is_unused() && table.idle.len() + table.empty.len() == 300);
+        assert!(!slots.is_unused());
+        taken.into_iter().for_each(|(shard, address)| shards[shard].free(address));
+        shards.iter_mut().for_each(|shard| shard.return_spare(&mut slots));
+        assert!(slots.is_unused());
     }
 
     #[test]
     fn address_from_a_damaged_record_is_refused() {
+        let mut slots = SlotTable::default();
+        slots.add_left(1);
         let mut table = CellTable::default();
-        table.add_left(1);
-        assert!(table.take_left(CellAddress { slot: 0, class: 1, index: 0 }));
+        assert!(table.take_left(&mut slots, CellAddress { slot: 0, class: 1, index: 0 }));
         for (slot, class, index) in [(1, 1, 0), (0, 1, 0), (0, 1, 2), (0, 2, 1), (0, 200, 0)] {
-            assert!(!table.take_left(CellAddress { slot, class, index }));
+            assert!(!table.take_left(&mut slots, CellAddress { slot, class, index }));
         }
         assert!(table.take(32 << 10).is_none());
         table.free_left();
