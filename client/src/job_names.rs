@@ -10,6 +10,7 @@ use std::os::unix::fs::FileExt;
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
+use ahash::RandomState;
 use pando_types::InodeId;
 use pando_types::hash::fnv1a;
 use pando_types::limits::JOB_NAME_BYTES_MAX;
@@ -36,7 +37,7 @@ pub static IS_OWN_PROC: LazyLock<bool> = LazyLock::new(|| {
 
 /// The jobs of the threads that have called lately.
 #[derive(Default)]
-pub(crate) struct ThreadJobs(Mutex<HashMap<u32, Arc<KnownThread>>>);
+pub(crate) struct ThreadJobs(Mutex<HashMap<u32, Arc<KnownThread>, RandomState>>);
 
 struct KnownThread {
     job: Option<Arc<NamedJob>>,

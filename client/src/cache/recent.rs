@@ -5,6 +5,7 @@
 use std::collections::HashMap;
 use std::hash::Hash;
 
+use ahash::RandomState;
 use parking_lot::{Mutex, MutexGuard};
 
 /// A map that forgets old keys.
@@ -14,14 +15,14 @@ pub(crate) struct Recent<K, V> {
 }
 
 struct Generations<K, V> {
-    young: HashMap<K, V>,
-    old: HashMap<K, V>,
+    young: HashMap<K, V, RandomState>,
+    old: HashMap<K, V, RandomState>,
 }
 
 impl<K: Hash + Eq, V: Clone> Recent<K, V> {
     /// Remembers at least the last `entries` keys, at most twice as many.
     pub(crate) fn new(entries: usize) -> Recent<K, V> {
-        let generations = Mutex::new(Generations { young: HashMap::new(), old: HashMap::new() });
+        let generations = Mutex::new(Generations { young: HashMap::default(), old: HashMap::default() });
         Recent { generations, generation_max: entries }
     }
 

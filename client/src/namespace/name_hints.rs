@@ -8,6 +8,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
+use ahash::RandomState;
 use pando_types::{Attr, FileKind, FileName, InodeId};
 use parking_lot::{Mutex, MutexGuard};
 
@@ -24,7 +25,7 @@ pub(crate) struct NameHints(Mutex<[HintTable; 2]>);
 
 #[derive(Default)]
 struct HintTable {
-    targets: HashMap<Name, Target>,
+    targets: HashMap<Name, Target, RandomState>,
     /// For each (inode, parent): how many names of `targets` connect them.
     parents: BTreeMap<(InodeId, InodeId), u32>,
 }

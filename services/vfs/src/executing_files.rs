@@ -7,6 +7,7 @@
 
 use std::collections::HashMap;
 
+use ahash::RandomState;
 use pando_types::{Errno, InodeId};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -18,7 +19,7 @@ pub(crate) const FMODE_EXEC: i32 = 0x20;
 
 /// The inode of each handle that was opened by exec.
 #[derive(Default)]
-pub(crate) struct ExecutingFiles(Mutex<HashMap<u64, InodeId>>);
+pub(crate) struct ExecutingFiles(Mutex<HashMap<u64, InodeId, RandomState>>);
 
 impl ExecutingFiles {
     /// Records a handle if its open flags show an exec.

@@ -112,7 +112,7 @@ type ByDirectory = HashMap<InodeId, Vec<Box<[u8]>>>;
 /// Sends the notification for one (parent, name).
 type NotifyName = fn(&KernelCache, &dyn KernelNotifier, InodeId, &[u8]);
 
-type Names = HashMap<(InodeId, Box<[u8]>), StateRecord>;
+type Names = HashMap<(InodeId, Box<[u8]>), StateRecord, RandomState>;
 
 /// The records of one lease: those made since `rotated`, and older ones that the kernel may still
 /// cache.
