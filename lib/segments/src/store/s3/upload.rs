@@ -7,11 +7,15 @@
 //! Invariant: an upload without a SHA-256 only succeeds if the store has returned its CRC.
 
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::Poll;
+use std::time::Duration;
 
 use object_store::aws::{AmazonS3, AmazonS3Builder, Checksum};
 use object_store::path::Path;
 use object_store::{ObjectStore, PutOptions, PutPayload, Result};
+use pando_tasks::MachineLimits;
 use parking_lot::Mutex;
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::store::classify::{demands_checksum, may_dislike_headers};
 use crate::store::environment::Environment;
@@ -20,6 +24,8 @@ use crate::store::receipt;
 const CRC_HEADER: &str = "x-amz-checksum-crc64nvme";
 /// A smaller upload always has a SHA-256, which costs it less than a millisecond.
 const CRC_UPLOAD_BYTES_MIN: usize = 1 << 20;
+/// Longer than the first upload to S3. If no answer has come by then, the CPU is not the limit.
+const HASH_WAIT_MAX: Duration = Duration::from_millis(250);
 
 /// Whether the store verifies a CRC.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,6 +44,9 @@ pub(super) struct Uploader {
     only_crc: AmazonS3,
     needs_header: AtomicBool,
     crc_support: Mutex<CrcSupport>,
+    /// Limits the hashing to half of the cores until the support is known. Otherwise the first
+    /// answer would wait for a core until all the buffers of a checkpoint are hashed.
+    first_hashes: Semaphore,
 }
 
 impl Uploader {
@@ -52,16 +61,29 @@ impl Uploader {
             only_crc: with_crc.with_unsigned_payload(true).build()?,
             needs_header: AtomicBool::new(is_aws && !has_algorithm),
             crc_support: Mutex::new(if is_chosen { CrcSupport::Unused } else { CrcSupport::Unknown }),
+            first_hashes: Semaphore::new(MachineLimits::of_process().cores.div_ceil(2)),
         })
     }
 
     pub(super) async fn put(&self, key: &Path, payload: PutPayload, options: PutOptions) -> Result<()> {
-        let support = *self.crc_support.lock();
-        if support == CrcSupport::Unused || payload.content_length() < CRC_UPLOAD_BYTES_MIN {
+        if payload.content_length() < CRC_UPLOAD_BYTES_MIN {
             return self.put_signed(key, payload, options).await;
         }
-        let client = if support == CrcSupport::Verified { &self.only_crc } else { &self.signed_with_crc };
-        match client.put_opts(key, payload.clone(), options.clone()).await {
+        let (support, permit) = self.support_and_permit().await;
+        let client = match support {
+            CrcSupport::Unknown => &self.signed_with_crc,
+            CrcSupport::Verified => &self.only_crc,
+            CrcSupport::Unused => return self.put_signed(key, payload, options).await,
+        };
+        let mut upload = client.put_opts(key, payload.clone(), options.clone());
+        // object_store hashes the payload before its first wait.
+        let first_poll = futures::poll!(&mut upload);
+        drop(permit);
+        let result = match first_poll {
+            Poll::Ready(result) => result,
+            Poll::Pending => upload.await,
+        };
+        match result {
             Ok(result) if receipt::values(&result, CRC_HEADER).next().is_some() => self.learn(CrcSupport::Verified),
             Ok(_) if support == CrcSupport::Unknown => self.learn(CrcSupport::Unused),
             Err(error) if !may_dislike_headers(&error) => return Err(error),
@@ -73,6 +95,18 @@ impl Uploader {
             }
         }
         Ok(())
+    }
+
+    /// There is a permit to hash only while the support is unknown.
+    async fn support_and_permit(&self) -> (CrcSupport, Option<SemaphorePermit<'_>>) {
+        let mut permit = None;
+        if *self.crc_support.lock() == CrcSupport::Unknown {
+            permit = tokio::time::timeout(HASH_WAIT_MAX, self.first_hashes.acquire()).await.ok().and_then(|it| it.ok());
+        }
+        match *self.crc_support.lock() {
+            CrcSupport::Unknown => (CrcSupport::Unknown, permit),
+            known => (known, None),
+        }
     }
 
     /// One upload for which the CRC has failed outweighs all others.
