@@ -86,6 +86,11 @@ impl TransferProgress {
         extensions
     }
 
+    /// The time until a request is sent, as for its hash, is no silence of the store.
+    fn note_sent(&self) {
+        self.0.lock().last = Instant::now();
+    }
+
     fn report(&self) {
         let mut movement = self.0.lock();
         let now = Instant::now();
@@ -214,6 +219,7 @@ impl HttpService for HttpTransport {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let (head, body) = request.into_parts();
         let progress = head.extensions.get::<TransferProgress>().cloned().unwrap_or_default();
+        progress.note_sent();
         let body = match body.as_bytes() {
             Some(bytes) => Body::from(bytes.clone()),
             None => {
