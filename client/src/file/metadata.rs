@@ -153,7 +153,7 @@ pub(crate) trait Metadata: SegmentMetadata {
     fn directory(&self, _inode: InodeId) -> Option<InodeId> {
         None
     }
-    /// The directory and the name by which programs know a shard of a model. It is slow.
+    /// The directory and the name by which programs know a shard of a model or dataset. It is slow.
     fn name(&self, _inode: InodeId) -> Option<(InodeId, FileName)> {
         None
     }

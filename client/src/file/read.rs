@@ -10,6 +10,7 @@
 mod ahead;
 pub(super) mod chunks;
 mod file_plan;
+mod footers;
 pub(super) mod local_cache;
 mod logged;
 pub(super) mod neighbours;

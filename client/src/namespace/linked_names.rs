@@ -11,7 +11,7 @@ use crate::cache::recent::Recent;
 
 /// Enough for the shards of a few large models.
 const LINKS_MAX: usize = 1024;
-const SHARD_SUFFIX: &[u8] = b".safetensors";
+const SHARD_SUFFIXES: [&[u8]; 2] = [b".safetensors", b".parquet"];
 
 /// The links that were read last, by the last component of their targets.
 pub(super) struct LinkedNames(Recent<FileName, InodeId>);
@@ -33,10 +33,10 @@ fn last_component(target: &[u8]) -> Option<FileName> {
 }
 
 impl Namespace {
-    /// The directory and the name by which programs know a shard of a model. It is slow.
+    /// The directory and the name by which programs know a shard of a model or dataset. It is slow.
     pub(super) fn shard_name(&self, file: InodeId) -> Option<(InodeId, FileName)> {
         let (directory, name) = self.hints().name(file)?;
-        if name.as_bytes().ends_with(SHARD_SUFFIX) {
+        if SHARD_SUFFIXES.iter().any(|suffix| name.as_bytes().ends_with(suffix)) {
             return Some((directory, name));
         }
         self.hints().name(self.shared.linked_names.0.find(&name)?)

@@ -9,12 +9,13 @@ import random
 from functools import partial
 
 import pytest
+from harness.s3_emulator import wait_quiet
 
 from benches.far.files import Checkpoint, SmallFile, check, content, read_tree, write_tree
 from benches.far.mapped import MappedDataset, ShardedModel
 from e2e.cache_group.rig import MIB, started
 
-from .counting import Costs, assert_costs, store_logged_data
+from .counting import QUIET_SECONDS, Costs, assert_costs, store_logged_data
 
 CHECKPOINT = Checkpoint("step", ranks=2, size=32 * MIB)
 MODEL = ShardedModel(layers=1, shards=2)
@@ -83,6 +84,28 @@ def test_few_page_faults_do_not_fetch_the_whole_file(rig):
 
     limits = Costs(gets=6, fetched_bytes=3.1 * MIB, metadata_requests=4)
     assert_costs(rig, touch_pages, limits, given=CHECKPOINT.save)
+
+
+def test_footers_of_numbered_parquet_files_are_prefetched(rig):
+    def footer(number):
+        return bytes(content(number, 65_532)) + b"PAR1"
+
+    def write(root):
+        for number in range(6):
+            data = bytes(8 * MIB + 1000 * number) + footer(number)
+            (root / f"part-{number}.parquet").write_bytes(data)
+
+    def read_footers(numbers, root):
+        for number in numbers:
+            path = root / f"part-{number}.parquet"
+            with path.open("rb", buffering=0) as file:
+                file.seek(-65_536, os.SEEK_END)
+                check(file.read(65_536), footer(number), path)
+            wait_quiet([rig.store], QUIET_SECONDS)
+
+    first = partial(read_footers, range(2))
+    others = partial(read_footers, range(2, 6))
+    assert_costs(rig, others, Costs(gets=0, metadata_requests=8), given=write, warm_up=first)
 
 
 def test_small_files_share_their_uploads(rig):

@@ -9,6 +9,7 @@
 //! - A plan that is not read does not advance.
 
 pub(crate) mod credit;
+pub(crate) mod footer_run;
 pub(crate) mod formats;
 mod page_faults;
 pub(crate) mod tensors;

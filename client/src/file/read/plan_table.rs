@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 
 use super::file_plan::FilePlan;
 use super::file_plan::credit::PlanCredit;
+use super::file_plan::footer_run::FooterRun;
 use crate::cache::recent::Recent;
 
 /// The plans that are kept after a close. Most take a few KiB, and the largest 1 MiB.
@@ -30,11 +31,16 @@ pub(crate) struct SharedPlan {
 pub(crate) struct PlanTable {
     plans: Recent<InodeId, Arc<SharedPlan>>,
     credits: Recent<InodeId, Arc<Mutex<PlanCredit>>>,
+    footer_runs: Recent<InodeId, Arc<tokio::sync::Mutex<FooterRun>>>,
 }
 
 impl Default for PlanTable {
     fn default() -> PlanTable {
-        PlanTable { plans: Recent::new(PLANS_KEPT), credits: Recent::new(CREDITS_KEPT) }
+        PlanTable {
+            plans: Recent::new(PLANS_KEPT),
+            credits: Recent::new(CREDITS_KEPT),
+            footer_runs: Recent::new(CREDITS_KEPT),
+        }
     }
 }
 
@@ -51,6 +57,10 @@ impl PlanTable {
 
     pub(super) fn credit(&self, directory: InodeId) -> Arc<Mutex<PlanCredit>> {
         self.credits.find_or_insert(directory, Arc::default)
+    }
+
+    pub(super) fn footer_run(&self, directory: InodeId) -> Arc<tokio::sync::Mutex<FooterRun>> {
+        self.footer_runs.find_or_insert(directory, Arc::default)
     }
 }
 

@@ -72,6 +72,11 @@ impl Files {
         bytes: &[u8],
     ) {
         let format = shared.plan.lock().recognize(offset, bytes);
+        if format == Some(FileFormat::Parquet) && offset > 0 {
+            self.workers
+                .supervisor()
+                .spawn("read-plan", self.clone().prefetch_footers(file.clone(), bytes.len() as u64));
+        }
         let Some(FileFormat::Safetensors { header_bytes }) = format else { return };
         match bytes.get(HEADER_OFFSET as usize..(HEADER_OFFSET + header_bytes) as usize) {
             Some(header) => self.set_tensors(file, shared, header),
@@ -188,7 +193,17 @@ impl Files {
     }
 
     async fn find_shard(&self, file: &OpenFile, directory: InodeId, shard: &ShardName) -> Option<OtherShard> {
-        let attr = self.metadata.find(file.inode, directory, FileName::new(shard.name.as_bytes()).ok()?).await?;
+        let file = self.find_sibling(file, directory, &shard.name).await?;
+        // A model can have more open shards than the table has plans.
+        if let Some(plan) = self.table.find(file.inode).and_then(|open| open.plan.get().cloned()) {
+            file.plan.get_or_init(|| plan);
+        }
+        Some(OtherShard { file, has_lower_number: shard.has_lower_number })
+    }
+
+    /// A file beside an open one. It has no handle, and can only be prefetched.
+    pub(super) async fn find_sibling(&self, file: &OpenFile, directory: InodeId, name: &str) -> Option<OpenFile> {
+        let attr = self.metadata.find(file.inode, directory, FileName::new(name.as_bytes()).ok()?).await?;
         if attr.kind != FileKind::File || self.is_ahead(attr.inode) {
             return None;
         }
@@ -198,10 +213,6 @@ impl Files {
         };
         let file = self.new_file(page.attr.clone(), false);
         file.with(|state| state.insert_page(0, &page));
-        // A model can have more open shards than the table has plans.
-        if let Some(plan) = self.table.find(attr.inode).and_then(|open| open.plan.get().cloned()) {
-            file.plan.get_or_init(|| plan);
-        }
-        Some(OtherShard { file, has_lower_number: shard.has_lower_number })
+        Some(file)
     }
 }
