@@ -1,4 +1,4 @@
-"""Measures Pando beside JuiceFS on a stand-in for S3. Needs root and 6 GiB of free memory.
+"""Measures Pando beside JuiceFS on a stand-in for S3. Needs root and 12 GiB of free memory.
 
 JuiceFS needs `redis-server`, and `juicefs` in JUICEFS, ~/.cache/pando/juicefs-venv or PATH.
 Run:ai's streamer needs a Python that has it, in STREAMER_PYTHON or ~/.cache/pando/streamer-venv.

@@ -31,6 +31,7 @@ GIB = 1 << 30
 # Pando's default on a machine with up to 25 GiB of memory. Only the floors use it.
 DEFAULT_BUFFER_BYTES = 512 * MIB
 LARGE_BUFFER_MIB = 2048
+LARGE_MACHINE_CORES = 200
 # The CPU time of a checkpoint is then shorter than one of its requests.
 SLOW_MOTION = 30
 WORKERS = 8
@@ -360,6 +361,20 @@ def cpu(suffix: str, system: System) -> Steps:
         yield Figure(row + suffix, "requests", cost.store.gets + cost.store.puts)
 
 
+def large_machine(system: System) -> Steps:
+    """The busiest thread limits a mount that has enough cores: 0.05 s per GiB allow 20 GiB/s."""
+    checkpoint = replace(CHECKPOINT, ranks=32, size=4 * GIB)
+    for row, work in ("32 writers", checkpoint.save), ("32 readers", checkpoint.load):
+        with (
+            system.mounted(LARGE_BUFFER_MIB, cache_mib=0, cores=LARGE_MACHINE_CORES) as root,
+            system.measured() as cost,
+        ):
+            work(root)
+        seconds = cost.thread_cpu_seconds * GIB / checkpoint.size
+        row = f"busiest thread, {row}, sized for {LARGE_MACHINE_CORES} cores"
+        yield Figure(row, "CPU seconds a GiB", seconds)
+
+
 # In the order of the run. The timed writes of small files come before the datasets are written,
 # whose late uploads would disturb them.
 LOADS: dict[str, Callable[[System], Steps]] = {
@@ -369,6 +384,7 @@ LOADS: dict[str, Callable[[System], Steps]] = {
     "busy": busy,
     "cpu": partial(cpu, ""),
     "cpu-https": partial(cpu, ", HTTPS"),
+    "large-machine": large_machine,
     "faults": faults,
     "pretrained": pretrained,
     "large-model": large_model,

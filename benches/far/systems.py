@@ -15,7 +15,7 @@ from pathlib import Path
 
 from harness import Mount, Process, free_port, wait_until
 from harness.local import write_config
-from harness.process import cpu_seconds
+from harness.process import cpu_seconds, thread_cpu_seconds
 from harness.s3_emulator import FAR, NEAR, Distance, Store, StoreCounters, wait_quiet
 from harness.sandbox import tool
 
@@ -28,6 +28,8 @@ class Cost:
     seconds: float = 0
     # Of the mount's processes.
     cpu_seconds: float = 0
+    # Of the mount's busiest thread.
+    thread_cpu_seconds: float = 0
     store: StoreCounters = field(default_factory=StoreCounters)
 
 
@@ -35,6 +37,8 @@ class System(ABC):
     """One empty file system. Its store answers at once, unless a load is being measured."""
 
     name: str
+    # Tells a mount the number of cores.
+    cores_variable: str
 
     def __init__(
         self, program: Path, folder: Path, processes: ExitStack, certificate: Path | None = None
@@ -45,6 +49,7 @@ class System(ABC):
         self._processes = processes
         self._numbers = itertools.count(1)
         self._mount_pid = 0
+        self._serving_pid = 0
         stand_in = self._process("store", *Store.COMMAND, *filter(None, [certificate]))
         stand_in.start()
         self.store = Store(stand_in.ready["port"])
@@ -74,16 +79,19 @@ class System(ABC):
 
     @contextmanager
     def mounted(
-        self, buffer_mib: int | None = None, cache_mib: int | None = None
+        self, buffer_mib: int | None = None, cache_mib: int | None = None, cores: int | None = None
     ) -> Iterator[Path]:
         """A new mount with empty caches. With `cache_mib` 0 it has no cache on the disk."""
         point = self.folder / f"mount-{next(self._numbers)}"
         point.mkdir()
         cache = point.with_suffix(".cache")
         command = self._mount_command(point, cache, buffer_mib, cache_mib)
+        if cores:
+            command = ["env", f"{self.cores_variable}={cores}", *command]
         with Mount([str(word) for word in command], point.with_suffix(".log"), point) as mount:
             mount.start()
             self._mount_pid = mount.pid
+            self._serving_pid = mount.serving_pid
             yield point
         tool("rm", "-rf", cache)
 
@@ -93,17 +101,21 @@ class System(ABC):
         cost = Cost()
         self.store.reset(distance)
         cpu_before = cpu_seconds(self._mount_pid)
+        threads_before = thread_cpu_seconds(self._serving_pid)
         began = time.monotonic()
         yield cost
         cost.seconds = time.monotonic() - began
         wait_quiet([self.store], READ_AHEAD_SECONDS)
         cost.cpu_seconds = cpu_seconds(self._mount_pid) - cpu_before
+        threads = thread_cpu_seconds(self._serving_pid).items()
+        cost.thread_cpu_seconds = max(now - threads_before.get(key, 0) for key, now in threads)
         cost.store = self.store.counters()
         self.store.reset(NEAR)
 
 
 class Pando(System):
     name = "Pando"
+    cores_variable = "PANDO_CORES"
 
     def _start_server(self) -> str:
         data = str(self.folder / "node")
@@ -140,6 +152,7 @@ def _listens(port: int) -> bool:
 
 class JuiceFS(System):
     name = "JuiceFS"
+    cores_variable = "GOMAXPROCS"
 
     def _start_server(self) -> str:
         port = free_port()

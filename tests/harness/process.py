@@ -33,6 +33,17 @@ def cpu_seconds(pid: int) -> float:
     return ticks / os.sysconf("SC_CLK_TCK")
 
 
+def thread_cpu_seconds(pid: int) -> dict[str, float]:
+    """Of each thread of a process, by its id and name. Unlike `stat`, it counts nanoseconds."""
+    seconds = {}
+    for thread in Path(f"/proc/{pid}/task").iterdir():
+        with suppress(FileNotFoundError, ProcessLookupError):
+            name = (thread / "comm").read_text().strip()
+            nanoseconds = int((thread / "schedstat").read_text().split()[0])
+            seconds[f"{thread.name} {name}"] = nanoseconds / 1e9
+    return seconds
+
+
 def free_port() -> int:
     """For programs that cannot take port 0. Another process may take the port first."""
     with socket.socket() as probe:
