@@ -27,6 +27,10 @@ pub trait Target {
     fn restart_client(&mut self) -> Result<()> {
         self.make_cold()
     }
+    /// The same, for a load that reads extended attributes. They are optional in some targets.
+    fn restart_client_with_xattrs(&mut self) -> Result<()> {
+        self.restart_client()
+    }
     /// Runs `work` on a read-only mount with a cache on the local disk, if the target has one.
     fn with_local_cache(&mut self, _work: &mut dyn FnMut(&Path) -> Result<()>) -> Result<()> {
         Ok(())
@@ -188,14 +192,20 @@ impl JuiceFs {
         format.arg(format!("{}/", juicefs.root.join("objects").display())).arg(&juicefs.url).arg("peer");
         let formatted = pando::run(format, Duration::from_secs(30));
         ensure!(formatted.status.success(), "juicefs format: {}", pando::text(&formatted));
-        juicefs.mount()?;
+        juicefs.mount(&[])?;
         Ok(juicefs)
     }
 
-    fn mount(&mut self) -> Result<()> {
+    fn remount(&mut self, flags: &[&str]) -> Result<()> {
+        self.unmount()?;
+        fs::remove_dir_all(self.root.join("cache"))?;
+        self.mount(flags)
+    }
+
+    fn mount(&mut self, flags: &[&str]) -> Result<()> {
         let mut command = Command::new(&self.program);
         command.args(["mount", "--no-usage-report", "--no-syslog", "--backup-meta", "0", "--metrics", "127.0.0.1:0"]);
-        command.arg("--cache-dir").arg(self.root.join("cache")).arg(&self.url).arg(&self.mount);
+        command.args(flags).arg("--cache-dir").arg(self.root.join("cache")).arg(&self.url).arg(&self.mount);
         self.client = Some(background(command, &self.root.join("client.log"))?);
         until("juicefs mount", Duration::from_secs(20), || sys::is_mounted(&self.mount))
     }
@@ -226,9 +236,11 @@ impl Target for JuiceFs {
     }
 
     fn restart_client(&mut self) -> Result<()> {
-        self.unmount()?;
-        fs::remove_dir_all(self.root.join("cache"))?;
-        self.mount()
+        self.remount(&[])
+    }
+
+    fn restart_client_with_xattrs(&mut self) -> Result<()> {
+        self.remount(&["--enable-xattr"])
     }
 }
 

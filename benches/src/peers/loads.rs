@@ -177,7 +177,7 @@ impl Workload {
             files.synced_rate(|file| fs::write(file, &self.block[..PAGE]))?;
         }
         let list = || seconds(|| program("sh", &["-c", "ls -l \"$0\" >/dev/null", path(&files.directories[0])]));
-        target.restart_client()?;
+        target.restart_client_with_xattrs()?;
         let listings = [1000.0 * list()?, 1000.0 * list()?];
         target.restart_client()?;
         let stats = files.rate(|file| fs::symlink_metadata(file).map(drop))?;
