@@ -31,6 +31,10 @@ use pando_process::{log, signals};
 
 use command_line::usage;
 
+#[cfg(feature = "mount")]
+#[global_allocator]
+static ALLOCATOR: pando_client_fuse::MountAllocator = pando_client_fuse::MountAllocator;
+
 fn main() -> ExitCode {
     let cli = match usage::parse(std::env::args_os().collect()) {
         Ok(cli) => cli,

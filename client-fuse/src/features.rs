@@ -15,7 +15,7 @@ use crate::error::MountError;
 use crate::limits::DEFAULT_READ_AHEAD_KB;
 
 /// The largest possible request (`fs.fuse.max_pages_limit` is 256).
-const WRITE_BYTES_MAX: u32 = 1 << 20;
+pub(crate) const WRITE_BYTES_MAX: u32 = 1 << 20;
 /// The first protocol version with `FUSE_NOTIFY_PRUNE`.
 const PRUNE_PROTOCOL: Version = Version(7, 45);
 /// Earlier releases offer shared mappings with direct I/O, but their `msync` fails with EIO.

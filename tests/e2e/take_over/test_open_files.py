@@ -6,6 +6,7 @@ import mmap
 import os
 import random
 import subprocess
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
@@ -48,6 +49,27 @@ def test_mount_of_a_large_machine_is_replaced_under_many_writers(start, other, k
         replace(mount)
     assert [write.result() for write in writes] == [1 << 20] * 32
     assert all((other / path.name).read_bytes() == BYTES[: 1 << 20] for path in paths)
+
+
+def test_crash_while_the_kernel_copies_a_large_write_fails_no_call(start):
+    # Each of the many threads gets its first large write soon after the worker has started.
+    mount = start(env={"PANDO_CORES": "200"})
+    stop = threading.Event()
+
+    def write():
+        with open(mount.point / "f", "wb", buffering=0) as file:
+            while not stop.is_set():
+                os.pwrite(file.fileno(), BYTES[: 1 << 20], 0)
+
+    with ThreadPoolExecutor(1) as pool:
+        writer = pool.submit(write)
+        try:
+            for round_ in range(20):
+                time.sleep(0.005 + round_ / 1000)
+                mount.crash()
+        finally:
+            stop.set()
+    writer.result()
 
 
 def test_listing_goes_on_while_its_names_are_removed(mount, restart):
