@@ -364,14 +364,14 @@ def cpu(suffix: str, system: System) -> Steps:
 def large_machine(system: System) -> Steps:
     """The busiest thread limits a mount that has enough cores: 0.05 s per GiB allow 20 GiB/s."""
     checkpoint = replace(CHECKPOINT, ranks=32, size=4 * GIB)
-    for row, work in ("32 writers", checkpoint.save), ("32 readers", checkpoint.load):
+    for tasks, work in ("32 writers", checkpoint.save), ("32 readers", checkpoint.load):
         with (
             system.mounted(LARGE_BUFFER_MIB, cache_mib=0, cores=LARGE_MACHINE_CORES) as root,
             system.measured() as cost,
         ):
             work(root)
         seconds = cost.thread_cpu_seconds * GIB / checkpoint.size
-        row = f"busiest thread, {row}, sized for {LARGE_MACHINE_CORES} cores"
+        row = f"busiest thread, {tasks}, sized for {LARGE_MACHINE_CORES} cores"
         yield Figure(row, "CPU seconds a GiB", seconds)
 
 
