@@ -12,7 +12,6 @@ use pando_types::{Attr, FsError};
 use pando_vfs::{EntryReply, OpenReply, XattrReply};
 
 use crate::convert::{entry_attr, errno, file_attr, lock_kind, open_flags};
-use crate::resident_buffers::fault_in;
 
 const BLOCK_BYTES: u64 = 4096;
 /// Without a quota, only disk space limits the number of inodes. `df -i` shows this many as free.
@@ -59,10 +58,7 @@ pub(crate) fn attributes(reply: ReplyAttr, result: Result<(Attr, Duration), FsEr
 
 pub(crate) fn data(reply: ReplyData, result: Result<impl AsRef<[u8]>, FsError>) {
     match result {
-        Ok(data) => {
-            fault_in(data.as_ref());
-            reply.data(data.as_ref());
-        }
+        Ok(data) => reply.data(data.as_ref()),
         Err(error) => reply.error(errno(error)),
     }
 }

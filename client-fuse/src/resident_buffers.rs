@@ -5,18 +5,15 @@
 //! Invariant: only the time of a page's first fault changes, and never its content.
 
 use std::alloc::{GlobalAlloc, Layout, System};
-use std::hint::black_box;
 
 use crate::features::WRITE_BYTES_MAX;
 
-/// The size of the buffer into which each of fuser's threads reads requests.
-const REQUEST_BUFFER_BYTES: usize = (16 << 20) + PAGE_BYTES_MIN;
-/// The largest write, its headers, and the offset of the buffer in its first page.
-const USED_BYTES: usize = WRITE_BYTES_MAX as usize + 2 * PAGE_BYTES_MIN;
+/// The largest write with its headers. fuser's request buffers are much larger.
+const RESIDENT_BYTES_MAX: usize = WRITE_BYTES_MAX as usize + PAGE_BYTES_MIN;
 const PAGE_BYTES_MIN: usize = 4096;
 
-/// The system's allocator, for a program that mounts. It gives memory to fuser's request buffers
-/// before their first use, because fuser offers no other way to reach them.
+/// The system's allocator, for a program that mounts. Zeroed memory gets its pages at once: that of
+/// the replies for holes, and of the request buffers, which fuser offers no other way to reach.
 pub struct MountAllocator;
 
 // SAFETY: each call is passed on to the system's allocator.
@@ -42,17 +39,14 @@ unsafe impl GlobalAlloc for MountAllocator {
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         // SAFETY: as above.
         let memory = unsafe { System.alloc_zeroed(layout) };
-        if layout.size() == REQUEST_BUFFER_BYTES && !memory.is_null() {
-            for offset in (0..USED_BYTES).step_by(PAGE_BYTES_MIN) {
+        if !memory.is_null() {
+            let last = layout.size().min(RESIDENT_BYTES_MAX) - 1;
+            // A read would map the kernel's page of zeros, which it also copies only after a fault.
+            for offset in (0..last).step_by(PAGE_BYTES_MIN).chain([last]) {
                 // SAFETY: the byte lies within the new allocation, and is zero already.
                 unsafe { memory.add(offset).write_volatile(0) };
             }
         }
         memory
     }
-}
-
-/// Call it before the bytes are sent as a reply. The zeros of a hole have no pages yet.
-pub(crate) fn fault_in(bytes: &[u8]) {
-    black_box(bytes.iter().step_by(PAGE_BYTES_MIN).chain(bytes.last()).fold(0, |all, byte| all | byte));
 }
