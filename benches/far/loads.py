@@ -284,13 +284,15 @@ def stalls(system: System) -> Steps:
 def busy(system: System) -> Steps:
     """In slow motion, where the number of concurrent requests decides."""
     calm = _slow_distance()
-    seconds = []
-    for number, distance in enumerate((calm, replace(calm, is_busy=True))):
+    seconds = {False: 0.0, True: 0.0}
+    # Later runs are slower, because the stand-in's memory grows. This order cancels that out.
+    for number, is_busy in enumerate((False, True, True, False)):
+        distance = replace(calm, is_busy=is_busy)
         with system.mounted(buffer_mib=LARGE_BUFFER_MIB) as root, system.measured(distance) as cost:
             replace(CHECKPOINT, name=f"step-{number}").save(root)
-        seconds.append(cost.seconds)
+        seconds[is_busy] += cost.seconds
     row = f"save a checkpoint, one request in {BUSY_EVERY:,} gets 503"
-    yield Figure(row, "times as long", seconds[1] / seconds[0], 1)
+    yield Figure(row, "times as long", seconds[True] / seconds[False], 1)
 
 
 def faults(system: System) -> Steps:
