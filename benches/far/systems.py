@@ -49,7 +49,6 @@ class System(ABC):
         self._processes = processes
         self._numbers = itertools.count(1)
         self._mount_pid = 0
-        self._serving_pid = 0
         stand_in = self._process("store", *Store.COMMAND, *filter(None, [certificate]))
         stand_in.start()
         self.store = Store(stand_in.ready["port"])
@@ -91,7 +90,6 @@ class System(ABC):
         with Mount([str(word) for word in command], point.with_suffix(".log"), point) as mount:
             mount.start()
             self._mount_pid = mount.pid
-            self._serving_pid = mount.serving_pid
             yield point
         tool("rm", "-rf", cache)
 
@@ -101,13 +99,13 @@ class System(ABC):
         cost = Cost()
         self.store.reset(distance)
         cpu_before = cpu_seconds(self._mount_pid)
-        threads_before = thread_cpu_seconds(self._serving_pid)
+        threads_before = thread_cpu_seconds(self._mount_pid)
         began = time.monotonic()
         yield cost
         cost.seconds = time.monotonic() - began
         wait_quiet([self.store], READ_AHEAD_SECONDS)
         cost.cpu_seconds = cpu_seconds(self._mount_pid) - cpu_before
-        threads = thread_cpu_seconds(self._serving_pid).items()
+        threads = thread_cpu_seconds(self._mount_pid).items()
         cost.thread_cpu_seconds = max(now - threads_before.get(key, 0) for key, now in threads)
         cost.store = self.store.counters()
         self.store.reset(NEAR)

@@ -6,6 +6,7 @@ import re
 import signal
 import socket
 import subprocess
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Self
@@ -20,27 +21,32 @@ OUTPUT_CHARACTERS_SHOWN = 2000
 RECORDS_BYTES = 2 << 30
 
 
-def cpu_seconds(pid: int) -> float:
-    """Of a process and its running children. JuiceFS serves a mount from a child."""
-    ticks = 0
+def _with_children(pid: int) -> Iterator[tuple[Path, list[str]]]:
+    """The folders of a process and of its children, with the fields of `stat` after the name."""
     for stat in Path("/proc").glob("[0-9]*/stat"):
         try:
             fields = stat.read_text().rpartition(")")[2].split()
         except (FileNotFoundError, ProcessLookupError):
             continue
         if str(pid) in (stat.parent.name, fields[1]):
-            ticks += int(fields[11]) + int(fields[12])
+            yield stat.parent, fields
+
+
+def cpu_seconds(pid: int) -> float:
+    """Of a process and its running children. JuiceFS serves a mount from a child."""
+    ticks = sum(int(fields[11]) + int(fields[12]) for _, fields in _with_children(pid))
     return ticks / os.sysconf("SC_CLK_TCK")
 
 
 def thread_cpu_seconds(pid: int) -> dict[str, float]:
-    """Of each thread of a process, by its id and name. Unlike `stat`, it counts nanoseconds."""
+    """The same for each thread, by its id and name. It is exact to nanoseconds."""
     seconds = {}
-    for thread in Path(f"/proc/{pid}/task").iterdir():
-        with suppress(FileNotFoundError, ProcessLookupError):
-            name = (thread / "comm").read_text().strip()
-            nanoseconds = int((thread / "schedstat").read_text().split()[0])
-            seconds[f"{thread.name} {name}"] = nanoseconds / 1e9
+    for process, _ in _with_children(pid):
+        for thread in process.glob("task/*"):
+            with suppress(FileNotFoundError, ProcessLookupError):
+                name = (thread / "comm").read_text().strip()
+                nanoseconds = int((thread / "schedstat").read_text().split()[0])
+                seconds[f"{thread.name} {name}"] = nanoseconds / 1e9
     return seconds
 
 
