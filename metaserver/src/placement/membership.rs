@@ -127,6 +127,7 @@ pub(crate) async fn change_node(node: &LocalNode, id: NodeId, change: NodeChange
             if known.voters == [id] {
                 return Err(only_replica(id, shard.id));
             }
+            require_majority_without(id, shard.id, &known.voters, &nodes)?;
         }
     }
     change_map(node, &root, |map| {
@@ -142,6 +143,32 @@ pub(crate) async fn change_node(node: &LocalNode, id: NodeId, change: NodeChange
     })
     .await?;
     Ok(())
+}
+
+/// Fails if a shard would stop when the node `id` is switched off. `nodes` are all members.
+fn require_majority_without(
+    id: NodeId,
+    shard: ShardId,
+    voters: &[NodeId],
+    nodes: &[NodeStatus],
+) -> Result<(), FsError> {
+    let member = |voter: NodeId| nodes.iter().find(|node| node.id == voter);
+    let is_up = |voter: NodeId| member(voter).is_some_and(|node| node.replicas.is_some());
+    if !voters.contains(&id) || !is_up(id) {
+        return Ok(());
+    }
+    let others = voters.iter().copied().filter(|voter| *voter != id);
+    let (up, down): (Vec<NodeId>, Vec<NodeId>) = others.partition(|voter| is_up(*voter));
+    if up.len() > down.len() {
+        return Ok(());
+    }
+    Err(match down.into_iter().find(|voter| member(*voter).is_some()) {
+        Some(silent) => {
+            let fact = format!("shard {shard} needs node {id} for its majority, because node {silent} does not answer");
+            refused(Errno::EBUSY, &format!("{fact}; start or remove node {silent} first"))
+        }
+        None => FsError::unavailable(format!("shard {shard} still has the replica of a removed node")),
+    })
 }
 
 fn remove(map: &mut ShardMap, id: NodeId) -> Result<(), FsError> {
@@ -201,6 +228,23 @@ mod tests {
         remove(&mut map, NodeId(3)).unwrap();
         assert_eq!(admit(&mut map, &join(None, "c:1"), &[]).unwrap(), (NodeId(4), true), "ids are not used again");
         assert_eq!(map.validate(), Ok(()));
+    }
+
+    #[test]
+    fn node_that_the_majority_needs_is_not_removed() {
+        let check = |id, voters: u64, members: u64, down: &[u64]| {
+            let status = |id| NodeStatus { id: NodeId(id), replicas: (!down.contains(&id)).then(Vec::new) };
+            let nodes = Vec::from_iter((1..=members).map(status));
+            require_majority_without(NodeId(id), ShardId(0), &Vec::from_iter((1..=voters).map(NodeId)), &nodes)
+        };
+        assert_eq!(check(2, 2, 2, &[]), Ok(()));
+        assert_eq!(check(3, 3, 3, &[3]), Ok(()));
+        assert_eq!(check(3, 3, 3, &[2, 3]), Ok(()), "a node that is down helps no majority");
+        assert_eq!(check(4, 3, 4, &[3]), Ok(()), "it has no vote");
+        assert_eq!(check(2, 5, 5, &[5]), Ok(()));
+        assert_eq!(check(2, 5, 5, &[4, 5]).unwrap_err().errno, Errno::EBUSY);
+        assert!(check(2, 3, 3, &[3]).unwrap_err().detail.ends_with("start or remove node 3 first"));
+        assert_eq!(check(2, 3, 2, &[]).unwrap_err().kind, pando_types::ErrorKind::Unavailable);
     }
 
     #[test]

@@ -105,6 +105,7 @@ fn drain_waits_and_removed_nodes_report_their_removal() {
     needs::pando();
     let mut cluster = Cluster::start(3);
     cluster.stop(2);
+    expect(&cluster, "node remove 2 @1", 1, "start or remove node 3 first", DEADLINE);
     expect(&cluster, "node remove 3 @1", 0, "removed", DEADLINE);
     wait_for("two voters", DEADLINE, || (!cluster.status()?["problems"].to_string().contains("moving")).then_some(()));
     // The node starts if its peers answer too slowly, so try several times.
