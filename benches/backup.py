@@ -26,9 +26,7 @@ DISASTER_SECONDS = 118
 def far_cluster(stack: ExitStack, *flags: object, nodes: int = 1) -> disaster.RestorableCluster:
     store = stack.enter_context(disaster.bucket())
     store.meter.reset(FAR)
-    env = disaster.variables(store)
-    started = disaster.cluster(*flags, nodes=nodes, shards=nodes, url=disaster.URL, env=env)
-    return stack.enter_context(started)
+    return stack.enter_context(disaster.cluster_on(store, *flags, nodes=nodes, shards=nodes))
 
 
 def restore(stack: ExitStack, options: argparse.Namespace) -> None:
@@ -38,6 +36,7 @@ def restore(stack: ExitStack, options: argparse.Namespace) -> None:
     subprocess.run([fill, cluster.address, str(options.files)], check=True)
     subprocess.run(cluster.program.command("backup", "create", cluster.address), check=True)
     cluster.destroy()
+    cluster.skip_watch()
     begun = time.monotonic()
     command = cluster.program.command(*cluster.backup("restore"), "--data", cluster.data(2))
     peak_kib = 0

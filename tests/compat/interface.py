@@ -21,6 +21,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+from e2e.recovery.disaster import skip_watch
 from integrations.imports import mock
 from integrations.insight import samples
 
@@ -368,6 +369,7 @@ def restore_verbs(recorder: Recorder, address: str, store: str) -> None:
     # A cluster of one node has nothing to recover.
     start_node(recorder, "fourth", f'join=["{address}"]\ntoken_file="{Path.cwd()}/third/TOKEN"')
     recorder.kill_services()
+    skip_watch(Path(store.removeprefix("file://")))
     recorder.verb("cluster recover --data third --from fourth --dry-run")
     recorder.verb(f"backup restore {store} --token-file third/TOKEN --data restored")
     restored = start_node(recorder, "restored", f'object_store="{store}"')

@@ -14,6 +14,16 @@ from harness.s3_emulator import S3_VARIABLES, StoreServer
 URL = "s3://bucket/prefix"
 
 
+def _stopped(mark: bytes) -> bytes:
+    return mark.partition(b"running_at")[0]
+
+
+def skip_watch(objects: Path, nodes: str = "*") -> None:
+    """Marks killed nodes as stopped. A restore or a recovery would watch them for 65 s."""
+    for mark in objects.glob(f"*/OWNER-{nodes}"):
+        mark.write_bytes(_stopped(mark.read_bytes()))
+
+
 class RestorableCluster(harness.Cluster):
     """Its nodes join the one with the lowest number, with a token that is kept elsewhere."""
 
@@ -21,6 +31,7 @@ class RestorableCluster(harness.Cluster):
         super().__init__(folder, program)
         self.url = url or f"file://{self.objects}"
         self.token = folder / "token"
+        self.bucket: StoreServer | None = None
 
     def data(self, node: int) -> Path:
         return self.folder / f"node-{node}"
@@ -51,6 +62,12 @@ class RestorableCluster(harness.Cluster):
     def points(self) -> list[str]:
         return [point["time"] for point in self.program.ask(*self.backup("list"))["points"]]
 
+    def skip_watch(self) -> None:
+        skip_watch(self.objects)
+        stored = self.bucket.objects if self.bucket else {}
+        for key in [key for key in stored if "/OWNER-" in key]:
+            stored[key] = _stopped(stored[key])
+
     def destroy(self) -> None:
         self.kill()
         for folder in self.folder.glob("node-*/"):
@@ -59,6 +76,7 @@ class RestorableCluster(harness.Cluster):
     def restore(self, *flags: object, url: str | None = None) -> Any:
         """Restores a point, and starts its node."""
         data = self.folder / "restored"
+        self.skip_watch()
         restored = self.program.ask(*self.backup("restore", url=url), "--data", data, *flags)
         data.rename(self.data(restored["node"]))
         self.start_node(restored["node"])
@@ -93,3 +111,10 @@ def cluster(
             yield started
         finally:
             started.kill()
+
+
+@contextmanager
+def cluster_on(store: StoreServer, *flags: object, **sizes: int) -> Iterator[RestorableCluster]:
+    with cluster(*flags, **sizes, url=URL, env=variables(store)) as started:
+        started.bucket = store
+        yield started

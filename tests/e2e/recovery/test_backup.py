@@ -52,9 +52,7 @@ def settings(cluster):
 def test_cluster_on_s3_comes_back_with_every_byte_and_grows_again():
     with (
         disaster.bucket() as store,
-        disaster.cluster(
-            "--backup-keep=2h", nodes=3, shards=2, url=disaster.URL, env=disaster.variables(store)
-        ) as cluster,
+        disaster.cluster_on(store, "--backup-keep=2h", nodes=3, shards=2) as cluster,
     ):
         mount = cluster.mount_service().point
         content.write_every_kind(mount)

@@ -13,6 +13,8 @@ from contextlib import suppress
 import harness
 import pytest
 
+from . import disaster
+
 BYTES = random.Random(1).randbytes(3 << 20)
 # With three shards, these top directories lie in all of them.
 TOPS = [f"top-{number}" for number in range(8)]
@@ -41,6 +43,7 @@ def recovery(cluster, node, *others):
 def kill(cluster, *nodes):
     for node in nodes:
         cluster.servers[node].kill()
+        disaster.skip_watch(cluster.objects, str(node))
 
 
 def start_alone(cluster, node):
@@ -163,9 +166,7 @@ def test_old_majority_that_returns_stops_and_deletes_nothing(cluster, is_reachab
     for server in old:
         server.pause()
     kill(cluster, 3)
-    # With the marks of stopped nodes, the recovery does not watch the store for a minute.
-    for mark in cluster.objects.glob("*/OWNER-[12]"):
-        mark.write_text(mark.read_text().partition("running_at")[0])
+    disaster.skip_watch(cluster.objects)
     try:
         harness.run(*recovery(cluster, 3))
         start_alone(cluster, 3)

@@ -3,7 +3,6 @@
 //! Invariant: they are retired in the store before the recovered node can serve.
 
 use std::collections::BTreeMap;
-use std::io;
 use std::time::Duration;
 
 use futures::future::try_join_all;
@@ -111,7 +110,7 @@ impl OldNode {
             Ok(_) | Err(RpcError::Untrusted { .. } | RpcError::Version { .. }) => {
                 Err(RecoveryError::NodeAnswers { node, address: address.clone() })
             }
-            Err(RpcError::Connect { source, .. }) if source.kind() == io::ErrorKind::ConnectionRefused => Ok(true),
+            // A refused connection proves nothing: a firewall can refuse it too.
             Err(_) => Ok(self.mark.as_ref().is_some_and(|mark| mark.running_at.is_none())),
         }
     }
@@ -123,11 +122,30 @@ mod tests {
 
     use super::*;
 
+    async fn store_in(folder: &std::path::Path) -> Store {
+        let url = format!("file://{}", folder.display());
+        Store::open(&StoreConfig { url, s3_endpoint: None, cluster: "c".into() }).await.unwrap()
+    }
+
+    #[tokio::test]
+    async fn node_that_refuses_connections_is_watched_unless_it_has_stopped_cleanly() {
+        let top = tempfile::tempdir().unwrap();
+        let store = store_in(top.path()).await;
+        let closed_port = tokio::net::TcpSocket::new_v4().unwrap();
+        closed_port.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let address = closed_port.local_addr().unwrap().to_string();
+        let map = ShardMap::single(NodeId(1), address.clone());
+        for (running_at, is_watched) in [(Some(address), true), (None, false)] {
+            store.put_owner_mark(NodeId(1), OwnerMark::new(1, "a".into(), running_at).to_text().into()).await.unwrap();
+            let until = OldNodes::find(&store, &map, None).await.unwrap().require_silent(drop).await.unwrap();
+            assert_eq!(until > Instant::now(), is_watched);
+        }
+    }
+
     #[tokio::test]
     async fn node_that_the_map_lacks_is_found_and_its_renewal_stops_the_recovery() {
         let top = tempfile::tempdir().unwrap();
-        let url = format!("file://{}", top.path().display());
-        let store = Store::open(&StoreConfig { url, s3_endpoint: None, cluster: "c".into() }).await.unwrap();
+        let store = store_in(top.path()).await;
         let renew = |number| store.put_owner_mark(NodeId(4), OwnerMark::new(number, "a".into(), None).to_text().into());
         renew(1).await.unwrap();
         let old = OldNodes::find(&store, &ShardMap::single(NodeId(1), "a:1".into()), Some(NodeId(1))).await.unwrap();
