@@ -95,9 +95,10 @@ impl RebuiltPoint {
     ) -> Result<RebuiltPoint, RestoreError> {
         let manifest = backup.manifest(request.point).await?;
         let mut target = RestoreTarget::create(&request.data)?;
-        // A backup beside its segments may have been copied elsewhere with them.
-        let usual_store = if manifest.map.backup.store.is_some() { &manifest.object_store } else { &backup.address };
-        let object_store = request.object_store.as_ref().unwrap_or(usual_store).clone();
+        let object_store = match &request.object_store {
+            Some(named) => named.clone(),
+            None => backup.present_object_store().await?,
+        };
         let store = Store::find(&config_of(&object_store, &backup.cluster)).await?;
         let old_nodes = OldNodes::find(&store, &manifest.map, None).await?;
         if !old_nodes.have_marks() && store.list().try_next().await?.is_none() && object_store != backup.address {

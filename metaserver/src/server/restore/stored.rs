@@ -105,6 +105,18 @@ impl StoredBackup {
         }
     }
 
+    /// The store that the cluster has used last. An earlier point may name one that it has left.
+    pub(super) async fn present_object_store(&self) -> Result<StoreAddress, RestoreError> {
+        for point in self.points.iter().rev() {
+            if let Ok(manifest) = self.store.manifest(*point).await? {
+                // A backup beside its segments may have been copied elsewhere with them.
+                let is_apart = manifest.map.backup.store.is_some();
+                return Ok(if is_apart { manifest.object_store } else { self.address.clone() });
+            }
+        }
+        Err(RestoreError::NoBackup(self.address.url.clone()))
+    }
+
     fn object_error(&self, path: &str, fault: ObjectFault, earlier: Option<RestorePoint>) -> RestoreError {
         RestoreError::Object { path: format!("{}/backup/{path}", self.cluster), fault, earlier }
     }
