@@ -107,7 +107,8 @@ def cluster(
         try:
             for node in range(1, nodes + 1):
                 started.start_node(node, *flags)
-            started.split(shards)
+            if nodes:
+                started.split(shards)
             yield started
         finally:
             started.kill()

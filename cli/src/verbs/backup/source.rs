@@ -32,11 +32,20 @@ pub struct SourceArgs {
     /// Endpoint of the store with the backup, if it is S3-compatible
     #[arg(long, value_name = "URL", env = "PANDO_RESTORE_S3_ENDPOINT")]
     s3_endpoint: Option<String>,
+    #[command(flatten)]
+    cluster_id: ClusterIdFlag,
     /// Data directory of a server on this machine [default: ~/.local/share/pando]
     #[arg(long, value_name = "DIR", env = "PANDO_DATA")]
     data: Option<PathBuf>,
     #[command(flatten)]
     certificates: TlsFlag,
+}
+
+#[derive(Debug, clap::Args)]
+pub struct ClusterIdFlag {
+    /// Id of the cluster, if the token opens the backups of several clusters in the store
+    #[arg(long = "cluster", value_name = "ID", env = "PANDO_RESTORE_CLUSTER")]
+    pub id: Option<String>,
 }
 
 impl SourceArgs {
@@ -51,34 +60,33 @@ impl SourceArgs {
     }
 
     pub async fn open(&self, path: Option<&Path>) -> anyhow::Result<StoredBackup> {
-        let mut address = match self.url() {
-            Some(url) => StoreAddress { url: url.into(), s3_endpoint: None },
-            None => address_of(&self.cluster(path).report().await?.1),
-        };
-        address.s3_endpoint = self.s3_endpoint.clone().or(address.s3_endpoint);
-        let found = match &self.token_file {
-            Some(file) => open_with_token_file(&address, file).await,
-            None => {
-                let token = read_token(&DataDirectory::at(self.data.as_deref())?.meta())?;
-                let token = token.context("the backup is encrypted; give the cluster's token with --token-file")?;
-                Ok(StoredBackup::find(&address, &token).await?)
-            }
-        };
-        if self.url().is_some() {
-            return found;
+        let named = self.cluster_id.id.as_deref();
+        if let Some(url) = self.url() {
+            return self.open_at(StoreAddress { url: url.into(), s3_endpoint: None }, named).await;
         }
-        let cluster = self.cluster(path).report().await?.1.cluster.mount.cluster;
-        match found.as_ref().map_err(|error| error.downcast_ref()) {
-            Ok(backup) => ensure!(
-                backup.cluster == cluster,
-                "the token is that of another cluster; give this one's with --token-file"
-            ),
-            Err(Some(RestoreError::NoBackup(_))) => {
+        let (_, report) = self.cluster(path).report().await?;
+        let running = report.mount.cluster.as_str();
+        ensure!(named.is_none_or(|id| id == running), "the running cluster is {running}; give the URL of the store");
+        let found = self.open_at(address_of(&report), Some(running)).await;
+        match found.as_ref().err().and_then(|error| error.downcast_ref()) {
+            Some(RestoreError::NoBackup(_)) => {
                 bail!("the cluster has no restore point; `pando backup create` makes one, or says why it cannot")
             }
-            Err(_) => {}
+            Some(RestoreError::WrongToken { .. }) => {
+                bail!("the token is that of another cluster; give this one's with --token-file")
+            }
+            _ => found,
         }
-        found
+    }
+
+    async fn open_at(&self, mut address: StoreAddress, cluster: Option<&str>) -> anyhow::Result<StoredBackup> {
+        address.s3_endpoint = self.s3_endpoint.clone().or(address.s3_endpoint);
+        if let Some(file) = &self.token_file {
+            return open_with_token_file(&address, file, cluster).await;
+        }
+        let token = read_token(&DataDirectory::at(self.data.as_deref())?.meta())?;
+        let token = token.context("the backup is encrypted; give the cluster's token with --token-file")?;
+        Ok(StoredBackup::find(&address, &token, cluster).await?)
     }
 
     /// Has the backup's cluster keep its points until the result is dropped, if it can be reached.
@@ -101,14 +109,18 @@ impl SourceArgs {
     }
 }
 
-pub async fn open_with_token_file(address: &StoreAddress, file: &Path) -> anyhow::Result<StoredBackup> {
+pub async fn open_with_token_file(
+    address: &StoreAddress,
+    file: &Path,
+    cluster: Option<&str>,
+) -> anyhow::Result<StoredBackup> {
     if !address.url.contains("://") {
         bail!(UsageError("the store is not a URL; give s3://BUCKET[/PREFIX] or file:///DIRECTORY".into()));
     }
     // The path is not shown: it may be the token itself.
     let token = read_token_file(file)?
         .context("the file of --token-file is missing or empty; put the cluster's token into it")?;
-    Ok(StoredBackup::find(address, &token).await?)
+    Ok(StoredBackup::find(address, &token, cluster).await?)
 }
 
 fn address_of(report: &FullReport) -> StoreAddress {

@@ -20,7 +20,7 @@ use pando_workflows::extract::{self, ExtractTarget, ExtractedTree};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::source::{SourceArgs, open_with_token_file};
+use super::source::{ClusterIdFlag, SourceArgs, open_with_token_file};
 use crate::data_directory::DataDirectory;
 use crate::output::human::{self, count};
 use crate::output::progress::ProgressLine;
@@ -100,6 +100,8 @@ pub struct RestoreArgs {
     #[arg(long, value_name = "URL", env = "PANDO_RESTORE_S3_ENDPOINT")]
     s3_endpoint: Option<String>,
     #[command(flatten)]
+    cluster_id: ClusterIdFlag,
+    #[command(flatten)]
     point: PointFlags,
 }
 
@@ -149,7 +151,7 @@ async fn verify(args: &PointArgs, as_json: bool) -> anyhow::Result<bool> {
 
 async fn restore(args: &RestoreArgs, as_json: bool) -> anyhow::Result<bool> {
     let address = StoreAddress { url: args.url.clone(), s3_endpoint: args.s3_endpoint.clone() };
-    let backup = open_with_token_file(&address, &args.token_file).await?;
+    let backup = open_with_token_file(&address, &args.token_file, args.cluster_id.id.as_deref()).await?;
     let data = DataDirectory::at(Some(&args.data))?;
     // The directory of `pando up` has its store beside the metadata.
     let meta = if data.objects().is_dir() { data.meta() } else { data.path().to_owned() };

@@ -22,6 +22,8 @@ pub enum RestoreError {
         "the token opens no backup in {url}, which has that of cluster {clusters}; give this cluster's token, or another URL"
     )]
     WrongToken { url: String, clusters: String },
+    #[error("the token opens several backups in {url}, those of cluster {clusters}; choose one with --cluster")]
+    SeveralClusters { url: String, clusters: String },
     #[error("no restore point is that old; the oldest is of {}", .0.date())]
     TooEarly(RestorePoint),
     #[error("the object {path} {fault}; {}", offer(.earlier))]

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::stream::{self, LocalBoxStream};
-use futures::{StreamExt, TryStreamExt};
+use futures::{StreamExt, TryStreamExt, future};
 use pando_engine::{Engine, Kv};
 use pando_segments::Store;
 use pando_types::backup::{BackupChain, BackupManifest, BackupObject, ObjectName, ObjectRun, RestorePoint};
@@ -41,10 +41,16 @@ pub struct StoredBackup {
 }
 
 impl StoredBackup {
-    /// The backup that a token opens, among those of all clusters in a store.
-    pub async fn find(address: &StoreAddress, token: &Secret) -> Result<StoredBackup, RestoreError> {
+    /// The one backup in a store that a token opens. `wanted` is the id of its cluster, if known.
+    pub async fn find(
+        address: &StoreAddress,
+        token: &Secret,
+        wanted: Option<&str>,
+    ) -> Result<StoredBackup, RestoreError> {
         let mut clusters = Store::folders(&address.url, address.s3_endpoint.as_deref(), environment()).await?;
         clusters.retain(|name| name.len() == CLUSTER_ID_DIGITS && name.bytes().all(|byte| byte.is_ascii_hexdigit()));
+        clusters.retain(|name| wanted.is_none_or(|wanted| wanted == name));
+        let mut found = Vec::new();
         let mut others = Vec::new();
         let mut failure = None;
         for cluster in clusters {
@@ -53,7 +59,7 @@ impl StoredBackup {
                 StoredBackup::open(store, address, &cluster, token).await
             };
             match opened.await {
-                Ok(backup) => return Ok(backup),
+                Ok(backup) => found.push(backup),
                 Err(RestoreError::NoBackup(_)) => {}
                 Err(RestoreError::WrongToken { .. }) => others.push(cluster),
                 // The folder of another cluster may be forbidden or damaged.
@@ -61,11 +67,22 @@ impl StoredBackup {
             }
         }
         let url = address.url.clone();
-        Err(match failure {
-            Some(error) => error,
-            None if others.is_empty() => RestoreError::NoBackup(url),
-            None => RestoreError::WrongToken { url, clusters: others.join(" and ") },
+        if found.len() > 1 {
+            let described = future::try_join_all(found.iter().map(StoredBackup::describe)).await?;
+            return Err(RestoreError::SeveralClusters { url, clusters: described.join(" and ") });
+        }
+        found.pop().ok_or_else(|| match (failure, wanted) {
+            (Some(error), _) => error,
+            _ if !others.is_empty() => RestoreError::WrongToken { url, clusters: others.join(" and ") },
+            (None, Some(cluster)) => RestoreError::NoBackup(format!("cluster {cluster} in {url}")),
+            (None, None) => RestoreError::NoBackup(url),
         })
+    }
+
+    /// What lets an operator tell this cluster from others.
+    async fn describe(&self) -> Result<String, RestoreError> {
+        let store = self.present_object_store().await?;
+        Ok(format!("{} (data in {}, last point {})", self.cluster, store.url, self.choose(None)?.date()))
     }
 
     /// The backup of a known cluster, whose store at `address` is open.
