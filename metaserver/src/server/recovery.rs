@@ -6,6 +6,7 @@
 
 pub(super) mod assembly;
 mod error;
+mod newer_backup;
 pub(super) mod old_nodes;
 mod survivor;
 pub(super) mod swap;
@@ -19,10 +20,11 @@ use std::time::Duration;
 
 use futures::future::LocalBoxFuture;
 use pando_engine::kv::rocks::RocksKv;
-use pando_engine::{Kv, read};
+use pando_engine::{Engine, Kv, read};
 use pando_raft::{Host, LogEnd, RaftOptions};
 use pando_rpc::Pool;
 use pando_segments::Store;
+use pando_types::backup_settings::BackupSettings;
 use pando_types::shard_map::{Node, ShardMap};
 use pando_types::{FeatureLevel, NodeId, ShardId, Timestamp};
 
@@ -33,6 +35,7 @@ use crate::cluster::clock::Clock;
 use crate::cluster::owner_mark::OwnerMark;
 use assembly::Assembly;
 pub use error::RecoveryError;
+pub use newer_backup::NewerBackup;
 use old_nodes::OldNodes;
 use survivor::Survivor;
 
@@ -68,6 +71,7 @@ pub struct RecoveredCluster {
     pub inodes: u64,
     pub previous_level: FeatureLevel,
     pub level: FeatureLevel,
+    pub newer_backup: Option<NewerBackup>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -159,7 +163,7 @@ impl<'a> Recovery<'a> {
         }
         let watched_until = old_nodes.require_silent(|time| (self.report)(RecoveryStep::Watching(time))).await?;
         old_nodes.require_idle(&store, watched_until).await?;
-        let recovered = self.build(&old_nodes).await?;
+        let recovered = self.build(&store, &old_nodes).await?;
         if !is_dry_run {
             old_nodes.retire(&store).await?;
             self.directory.format().update(|identity| identity.level = recovered.level)?;
@@ -187,7 +191,7 @@ impl<'a> Recovery<'a> {
     }
 
     /// Builds the new state and log beside the old ones, and closes them.
-    async fn build(&self, old_nodes: &OldNodes) -> Result<RecoveredCluster, RecoveryError> {
+    async fn build(&self, store: &Store, old_nodes: &OldNodes) -> Result<RecoveredCluster, RecoveryError> {
         let kv = Arc::new(RocksKv::open(&swap::staged(&self.directory.state()), CACHE_BYTES)?);
         let origins = self.copy_newest_replicas(&kv)?;
         (self.report)(RecoveryStep::Checking);
@@ -202,7 +206,11 @@ impl<'a> Recovery<'a> {
         assembly.settle_intents()?;
         let inodes = assembly.check(true)?;
         assembly.end_allowances()?;
-        assembly.give_to(&self.node, old_nodes.next_id, Clock::system().wall(), None)?;
+        let generation = assembly.engines.values().map(Engine::generation).min().expect("there is shard 0");
+        let newer_backup = newer_backup::find(store, &self.directory, &self.last_map, generation).await;
+        let unaccepted = BackupSettings { is_unaccepted: true, ..*self.last_map.backup.clone() };
+        let settings = newer_backup.is_some().then_some(unaccepted);
+        assembly.give_to(&self.node, old_nodes.next_id, Clock::system().wall(), settings)?;
 
         let host = Host::open(&swap::staged(&self.directory.log()), RaftOptions::default())?;
         for (shard, engine) in &mut assembly.engines {
@@ -219,6 +227,7 @@ impl<'a> Recovery<'a> {
             inodes,
             previous_level,
             level: assembly.level,
+            newer_backup,
         })
     }
 

@@ -4,6 +4,7 @@ import random
 import shutil
 
 import harness
+import pytest
 
 from . import disaster
 
@@ -51,3 +52,29 @@ def test_clusters_with_one_token_and_one_backup_store_are_told_apart():
         assert two.url in two.program.refusal("choose one with --cluster", *restore)
         two.program.refusal("cluster 7 in .* has no restore point", *restore, "--cluster=7")
         assert two.restore("--cluster", ids[1], url=url)["object_store"] == two.url
+
+
+@pytest.mark.parametrize("is_behind", [True, False])
+def test_recovery_keeps_a_backup_that_is_newer_than_the_survivor(is_behind):
+    with disaster.cluster(nodes=3) as cluster:
+        cluster.wait_healthy()
+        if is_behind:
+            cluster.servers[3].stop()
+        with cluster.mounted() as mount:
+            (mount / "late").write_bytes(BYTES)
+        point = cluster.make_point()
+        if not is_behind:
+            cluster.wait_healthy()
+        cluster.kill()
+        cluster.skip_watch()
+        recovered = harness.ask("cluster", "recover", "--data", cluster.data(3))
+        assert recovered["newer_restore_point"] == (point if is_behind else None)
+        cluster.servers.clear()
+        cluster.start_node(3)
+        cluster.make_point()
+        assert cluster.ask("status")["backup"]["accepted"] != is_behind
+        if is_behind:
+            cluster.kill()
+            cluster.restore("--at", point)
+        with cluster.mounted() as mount:
+            assert (mount / "late").read_bytes() == BYTES

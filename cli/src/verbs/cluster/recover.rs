@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use pando_metaserver::recovery::{RecoveredCluster, RecoveredShard, RecoveryRequest, RecoveryStep, recover};
+use pando_metaserver::recovery::{NewerBackup, RecoveredCluster, RecoveredShard, RecoveryRequest, RecoveryStep, recover};
 use serde_json::{Value, json};
 
 use crate::data_directory::DataDirectory;
@@ -56,6 +56,10 @@ fn to_json(recovered: &RecoveredCluster, is_dry_run: bool) -> Value {
     let shards = recovered.shards.iter().map(|RecoveredShard { shard, from, last_change }| {
         json!({ "shard": shard.0, "from_node": from.0, "last_change": timestamp(*last_change) })
     });
+    let newer_point = match &recovered.newer_backup {
+        Some(NewerBackup::Point(point)) => Some(point.date()),
+        Some(NewerBackup::Unknown(_)) | None => None,
+    };
     json!({
         "recovered": !is_dry_run,
         "node": recovered.node.0,
@@ -64,11 +68,13 @@ fn to_json(recovered: &RecoveredCluster, is_dry_run: bool) -> Value {
         "inodes": recovered.inodes,
         "level": recovered.level.0,
         "previous_level": recovered.previous_level.0,
+        "needs_accept": recovered.newer_backup.is_some(),
+        "newer_restore_point": newer_point,
     })
 }
 
 fn to_text(recovered: &RecoveredCluster, is_dry_run: bool) -> output::Text {
-    let RecoveredCluster { node, retired_nodes, shards, inodes, previous_level, level } = recovered;
+    let RecoveredCluster { node, retired_nodes, shards, inodes, previous_level, level, newer_backup } = recovered;
     let is = if is_dry_run { "would be" } else { "is" };
     let mut text = output::Text::default();
     for RecoveredShard { shard, from, last_change } in shards {
@@ -79,6 +85,14 @@ fn to_text(recovered: &RecoveredCluster, is_dry_run: bool) -> output::Text {
     }
     if level > previous_level {
         text.push(&format!("the feature level {is} raised from {previous_level} to {level}"));
+    }
+    if let Some(newer) = newer_backup {
+        let fact = match newer {
+            NewerBackup::Point(point) => format!("the backup is newer: consider `pando backup restore --at {}`", point.date()),
+            NewerBackup::Unknown(why) => format!("the backup may be newer, but cannot be listed: {why}"),
+        };
+        text.push(&fact);
+        text.push(&format!("the backup {is} kept, and no space {is} freed, until you run `pando backup accept`"));
     }
     let next = if is_dry_run {
         "nothing has changed"
