@@ -5,6 +5,7 @@
 
 mod error;
 mod reader;
+mod revocations;
 mod stored;
 mod target;
 
@@ -33,6 +34,8 @@ use crate::backup_store::config_of;
 use crate::cluster::clock::Clock;
 pub use error::RestoreError;
 pub use reader::PointReader;
+use revocations::LastAccess;
+pub use revocations::LaterRevocations;
 pub use stored::StoredBackup;
 use target::RestoreTarget;
 pub use target::is_abandoned;
@@ -80,6 +83,7 @@ pub struct RebuiltPoint {
     /// The segments that the store lacks, sorted by slot.
     pub lost_segments: Vec<SegmentId>,
     pub object_store: StoreAddress,
+    pub revocations: LaterRevocations,
     target: RestoreTarget,
     store: Store,
     old_nodes: OldNodes,
@@ -105,8 +109,10 @@ impl RebuiltPoint {
             return Err(RestoreError::NoSegments(object_store.url));
         }
         let mut watched_until = None;
+        let mut last_access = LastAccess::Unchanged;
         if request.purpose == RestorePurpose::Replace {
             watched_until = Some(old_nodes.require_silent(|time| report(RestoreStep::Watching(time))).await?);
+            last_access = LastAccess::read(backup, request.point, &target.directory.state()).await?;
         }
         let kv = Arc::new(RocksKv::open(&target.directory.state(), CACHE_BYTES)?);
         let inodes = backup.rebuild(request.point, &manifest, &kv, report).await?;
@@ -121,10 +127,13 @@ impl RebuiltPoint {
         identity.store_moves = manifest.map.store_moves();
         let own_store = (object_store != backup.address).then(|| Box::new(backup.address.clone()));
         let settings = BackupSettings { store: own_store, is_unaccepted: true, ..*manifest.map.backup };
-        identity.level = begin_cluster(backup, &manifest, settings, &kv, identity.node, &target).await?;
+        let mut assembly = Assembly::open(kv.clone(), &manifest.map, FeatureLevel::BACKUPS)?;
+        let revocations = last_access.apply(&mut assembly, &*kv)?;
+        identity.level = begin_cluster(backup, &manifest, settings, assembly, identity.node, &target).await?;
+        kv.flush()?;
         target.directory.join(identity, backup.token.clone());
         let shards = manifest.chains.len();
-        Ok(RebuiltPoint { inodes, shards, lost_segments, object_store, target, store, old_nodes, watched_until })
+        Ok(RebuiltPoint { inodes, shards, lost_segments, object_store, revocations, target, store, old_nodes, watched_until })
     }
 
     /// Retires all old nodes, and finishes the directory. Returns the id of its node.
@@ -152,7 +161,7 @@ async fn begin_cluster(
     backup: &StoredBackup,
     manifest: &BackupManifest,
     settings: BackupSettings,
-    kv: &Arc<RocksKv>,
+    mut assembly: Assembly<RocksKv>,
     id: NodeId,
     target: &RestoreTarget,
 ) -> Result<FeatureLevel, RestoreError> {
@@ -161,7 +170,6 @@ async fn begin_cluster(
     let node = Node { id, address: DEFAULT_LISTEN.into(), labels: Labels::default(), draining: false };
     // The incarnation must follow those of earlier restores, whatever this machine's clock says.
     let incarnation = backup.choose(None)?.incarnation.next_at(Clock::system().wall().0);
-    let mut assembly = Assembly::open(kv.clone(), &manifest.map, FeatureLevel::BACKUPS)?;
     assembly.end_sessions_and_generation()?;
     assembly.end_allowances()?;
     assembly.give_to(&node, NodeId(id.0 + 1), Timestamp(incarnation.0.cast_signed()), Some(settings))?;
@@ -170,7 +178,6 @@ async fn begin_cluster(
         engine.apply(&host.begin_alone(*shard, id, &node.address, end_of(shard)).await?, &[])?;
     }
     host.shutdown().await?;
-    kv.flush()?;
     Ok(assembly.level)
 }
 

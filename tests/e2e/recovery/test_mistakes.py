@@ -78,3 +78,24 @@ def test_recovery_keeps_a_backup_that_is_newer_than_the_survivor(is_behind):
             cluster.restore("--at", point)
         with cluster.mounted() as mount:
             assert (mount / "late").read_bytes() == BYTES
+
+
+def test_what_was_revoked_after_a_point_stays_revoked():
+    certificate = "ab" * 16
+    with disaster.cluster(shards=2) as cluster:
+        kept, stolen = (cluster.ask("s3 key create")["access_key"] for _ in range(2))
+        point = cluster.make_point()
+        cluster.ask(f"s3 key revoke {stolen}")
+        cluster.ask(f"cert revoke {certificate}")
+        last = cluster.make_point()
+        cluster.destroy()
+        later = cluster.restore("--at", point)["revoked_later"]
+        assert later == {"certificates": [certificate], "s3_keys": [stolen], "known": True}
+        assert [key["access_key"] for key in cluster.ask("s3 key list")] == [kept]
+        assert certificate in str(cluster.ask("cert revoked"))
+        assert cluster.ask("fsck")["clean"]
+
+        cluster.destroy()
+        manifests = sorted(cluster.objects.glob("*/backup/points/*"))
+        manifests[cluster.points().index(last)].write_bytes(b"damaged")
+        assert not cluster.restore("--at", point)["revoked_later"]["known"]

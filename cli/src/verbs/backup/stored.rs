@@ -13,7 +13,7 @@ use pando_client::backup_settings::StoreAddress;
 use pando_client::meta::checks::ReportedFile;
 use pando_client::{Client, ClientConfig, Meta, RetryPolicy, Timestamp};
 use pando_metaserver::restore::{
-    PointReader, RebuiltPoint, RestorePurpose, RestoreRequest, RestoreStep, StoredBackup, is_abandoned,
+    LaterRevocations, PointReader, RebuiltPoint, RestorePurpose, RestoreRequest, RestoreStep, StoredBackup, is_abandoned,
 };
 use pando_process::signals;
 use pando_workflows::extract::{self, ExtractTarget, ExtractedTree};
@@ -158,6 +158,7 @@ async fn restore(args: &RestoreArgs, as_json: bool) -> anyhow::Result<bool> {
     let (point, rebuilt) = args.point.rebuild(&backup, &meta, RestorePurpose::Replace).await?;
     let lost = lost_files(&rebuilt).await?;
     let (mut json, mut text) = describe(&backup, point, &rebuilt, &lost);
+    describe_revocations(&rebuilt.revocations, &mut json, &mut text);
     let node = rebuilt.take_over().await?;
     json["node"] = node.0.into();
     text.push(&format!(
@@ -167,6 +168,18 @@ async fn restore(args: &RestoreArgs, as_json: bool) -> anyhow::Result<bool> {
     ));
     output::print(as_json, &json, text)?;
     Ok(lost.is_empty())
+}
+
+fn describe_revocations(later: &LaterRevocations, json: &mut Value, text: &mut Text) {
+    let certificates = Vec::from_iter(later.certificates.iter().map(ToString::to_string));
+    let keys = Vec::from_iter(later.access_keys.iter().map(ToString::to_string));
+    for (kind, ids) in [("certificate", &certificates), ("S3 key", &keys)] {
+        ids.iter().for_each(|id| text.push(&format!("the {kind} {id} was revoked later, and stays revoked")));
+    }
+    if later.is_unknown {
+        text.push("the last restore point is damaged, so revoke again the certificates and S3 keys revoked since this one");
+    }
+    json["revoked_later"] = json!({ "certificates": certificates, "s3_keys": keys, "known": !later.is_unknown });
 }
 
 async fn extract(args: &ExtractArgs, as_json: bool) -> anyhow::Result<bool> {

@@ -66,7 +66,7 @@ impl<K: Kv> Assembly<K> {
         self.engines.keys().copied().collect()
     }
 
-    fn apply(&mut self, shard: ShardId, command: Command) -> Result<Reply, RecoveryError> {
+    pub fn apply(&mut self, shard: ShardId, command: Command) -> Result<Reply, RecoveryError> {
         let engine = self.engines.get_mut(&shard).expect("the shard is one of these");
         let commands = vec![own_envelope(command)];
         let entry = LogEntry { time: engine.time(), generation: engine.generation(), level: self.level, commands };
@@ -154,9 +154,15 @@ impl<K: Kv> Assembly<K> {
         let mut new = Projects { version: old.version + 1, ..Projects::clone(&old) };
         new.rows.values_mut().filter(|row| row.quota.is_set()).for_each(|row| row.epoch = old.version + 1);
         if new.rows != old.rows {
-            for shard in self.shards() {
-                self.apply(shard, Command::SetProjects(Box::new(new.clone())))?;
-            }
+            self.set_projects(&new)?;
+        }
+        Ok(())
+    }
+
+    /// Gives all shards the next version of the table.
+    pub fn set_projects(&mut self, table: &Projects) -> Result<(), RecoveryError> {
+        for shard in self.shards() {
+            self.apply(shard, Command::SetProjects(Box::new(table.clone())))?;
         }
         Ok(())
     }

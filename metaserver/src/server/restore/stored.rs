@@ -169,22 +169,33 @@ impl StoredBackup {
             report(RestoreStep::Reading { done, total });
         };
         for (shard, chain) in &manifest.chains {
-            let mut reader = ImageReader::new(*shard);
-            let mut parts = self.objects(point, *shard, std::slice::from_ref(&chain.image.objects));
-            while let Some(part) = parts.try_next().await? {
-                let BackupObject::Image(chunks) = part else { return Err(inconsistent(*shard, "has a wrong image")) };
-                for chunk in chunks {
-                    kv.write(reader.parse(chunk)?)?;
-                }
-                count_object();
-            }
-            let logs = self.objects(point, *shard, &chain.log.runs).inspect_ok(|_| count_object()).boxed_local();
-            replay(Engine::open(kv.clone(), *shard)?, logs, chain.image.position.index + 1, point.generation).await?;
+            self.rebuild_shard(point, *shard, chain, kv, &mut count_object).await?;
         }
         report(RestoreStep::Checking);
         let mut assembly = Assembly::open(kv.clone(), &manifest.map, FeatureLevel::BACKUPS)?;
         assembly.settle_intents()?;
         Ok(assembly.check(!assembly.has_moving_names())?)
+    }
+
+    pub(super) async fn rebuild_shard<K: Kv>(
+        &self,
+        point: RestorePoint,
+        shard: ShardId,
+        chain: &BackupChain,
+        kv: &Arc<K>,
+        count_object: &mut dyn FnMut(),
+    ) -> Result<(), RestoreError> {
+        let mut reader = ImageReader::new(shard);
+        let mut parts = self.objects(point, shard, std::slice::from_ref(&chain.image.objects));
+        while let Some(part) = parts.try_next().await? {
+            let BackupObject::Image(chunks) = part else { return Err(inconsistent(shard, "has a wrong image")) };
+            for chunk in chunks {
+                kv.write(reader.parse(chunk)?)?;
+            }
+            count_object();
+        }
+        let logs = self.objects(point, shard, &chain.log.runs).inspect_ok(|_| count_object()).boxed_local();
+        replay(Engine::open(kv.clone(), shard)?, logs, chain.image.position.index + 1, point.generation).await
     }
 
     fn objects<'a>(
