@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use pando_types::request::{MountInfo, Secret};
 use pando_types::shard_map::{ClusterTag, ShardMap};
@@ -48,6 +49,8 @@ pub(crate) struct Cluster {
     pub store_move_lock: RwLock<()>,
     /// The secret that a new node needs to join.
     pub token: Secret,
+    /// This node's `token_file` holds another token, which opens no backup of this cluster.
+    pub has_other_token_file: AtomicBool,
     /// The clock with which leaders stamp changes.
     pub clock: Clock,
     /// Notified when a local replica has applied a split.
@@ -75,6 +78,7 @@ impl Cluster {
             store,
             store_move_lock: RwLock::default(),
             token,
+            has_other_token_file: AtomicBool::new(false),
             clock,
             split_applied: Notify::new(),
             split_shards: parking_lot::Mutex::default(),

@@ -54,6 +54,7 @@ problem_kinds! {
     WriteLimitIgnored "write-limit-ignored",
     BackupStalled "backup-stalled",
     RestoreUnaccepted "restore-unaccepted",
+    TokenDiffers "token-differs",
     WorkerFailing "worker-failing",
     WorkerStalled "worker-stalled",
     ClientWorkerStuck "client-worker-stuck",

@@ -5,6 +5,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use pando_engine::kv::any::AnyKv;
@@ -25,7 +26,7 @@ use super::join::NodeMembership;
 use super::reserve::Reserve;
 use super::running_node::{NodeParts, RunningNode};
 use super::store::StoreUse;
-use super::{availability, damage, last_map, removal, restored};
+use super::{availability, damage, last_map, removal, restored, token_file};
 use crate::cluster::clock::Clock;
 use crate::cluster::level::NodeLevel;
 use crate::node::disk_space::DiskSpace;
@@ -108,9 +109,20 @@ impl Storage {
         };
         let running = RunningNode::start(parts, membership).await?;
         running.node.cluster.set_restored(restored);
+        running.node.cluster.has_other_token_file.store(self.has_other_token_file(), Ordering::Relaxed);
         last_map::save(&self.config.data, &running.node.cluster).ok();
         self.reserve.refill();
         Ok(running)
+    }
+
+    /// Only a node's first start needs the file, so it may be missing.
+    fn has_other_token_file(&self) -> bool {
+        let configured = self.config.token_file.as_deref().and_then(|file| token_file::read(file).ok().flatten());
+        let differs = configured.is_some_and(|token| !token.is(&self.token));
+        if differs {
+            warn!("token_file holds another token than the cluster's, and cannot open the backup");
+        }
+        differs
     }
 
     /// Runs the server's own background tasks until the disk fails. Returns the cause.

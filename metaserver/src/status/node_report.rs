@@ -3,6 +3,7 @@
 //! Invariant: a shard counts as led only after a linearizable read of it has succeeded.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering;
 
 use futures::future::join_all;
 use pando_engine::read;
@@ -57,6 +58,11 @@ pub(crate) async fn collect(node: &LocalNode, epoch: MapEpoch) -> NodeReport {
     if let Err(error) = opened {
         let text = format!("node {} cannot use the object store: {}", report.node, error.detail);
         problems.push(ProblemKind::StoreUnusable, text);
+    }
+    if node.cluster.has_other_token_file.load(Ordering::Relaxed) {
+        let fact = format!("the token file of node {} holds another token, which cannot open the backup", report.node);
+        let text = format!("{fact}; put into it what `pando node token` prints, and restart the node");
+        problems.push(ProblemKind::TokenDiffers, text);
     }
     for (shard, read) in reads {
         match read {

@@ -99,3 +99,13 @@ def test_what_was_revoked_after_a_point_stays_revoked():
         manifests = sorted(cluster.objects.glob("*/backup/points/*"))
         manifests[cluster.points().index(last)].write_bytes(b"damaged")
         assert not cluster.restore("--at", point)["revoked_later"]["known"]
+
+
+def test_token_file_that_cannot_open_the_backup_is_a_problem():
+    with disaster.cluster() as cluster:
+        other = cluster.folder / "other-token"
+        other.write_text("f" * 32)
+        for file, is_problem in (other, True), (cluster.token, False):
+            cluster.stop()
+            cluster.start_node(1, "--token-file", file)
+            assert ("holds another token" in str(cluster.ask("status")["problems"])) == is_problem
