@@ -8,6 +8,7 @@
 // A build with fewer verbs uses only a part of the supporting modules.
 #![cfg_attr(not(all(feature = "server", feature = "mount")), allow(dead_code))]
 
+mod backup_flags;
 mod cluster;
 mod command_line;
 mod data_directory;

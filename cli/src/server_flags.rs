@@ -7,21 +7,18 @@ use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
 
 use anyhow::{Context, ensure};
-use pando_client::backup_settings::{BackupChange, BackupKeep, StoreAddress};
+use pando_client::backup_settings::{BackupChange, BackupKeep};
 use pando_metaserver::Config;
 use pando_metaserver::data_dir::recorded;
 use pando_tasks::MachineLimits;
 
+use crate::backup_flags;
 use crate::data_directory::DataDirectory;
-use crate::output::{size, time};
+use crate::output::size;
 use crate::tls::TlsFlag;
 
 /// The first start takes any free port, unless --listen is given.
 const UP_LISTEN: &str = "127.0.0.1:0";
-/// Each new leader of shard 0 lists all restore points, and there are 1,440 a day.
-const BACKUP_KEEP_SECONDS_MAX: u64 = 90 * 86_400;
-/// A smaller number has probably lost its unit.
-const SCRUB_RATE_MIN: u64 = 64 << 10;
 
 /// A server's settings before its flags and its file are applied.
 pub fn default_config(data: impl Into<PathBuf>, object_store: impl Into<String>) -> Config {
@@ -95,7 +92,7 @@ pub struct ServerFlags {
     confirm_reads: bool,
     /// How far back the cluster can be restored, like 12h; `off` for no backup; `default` for one
     /// hour, which `pando gc` may shorten [default: the cluster's current setting]
-    #[arg(long, value_name = "TIME", value_parser = backup_keep, env = "PANDO_BACKUP_KEEP")]
+    #[arg(long, value_name = "TIME", value_parser = backup_flags::parse_keep, env = "PANDO_BACKUP_KEEP")]
     backup_keep: Option<BackupKeep>,
     /// Another store for the backup, or `default` for the object store [default: the cluster's
     /// current setting]
@@ -106,32 +103,8 @@ pub struct ServerFlags {
     backup_s3_endpoint: Option<String>,
     /// Bytes per second that each node reads from the store to find damaged data, like 10M, or
     /// `off` [default: the cluster's current setting; off in a new cluster]
-    #[arg(long, value_name = "RATE", value_parser = scrub_rate, env = "PANDO_SCRUB_RATE")]
+    #[arg(long, value_name = "RATE", value_parser = backup_flags::parse_scrub_rate, env = "PANDO_SCRUB_RATE")]
     scrub_rate: Option<u64>,
-}
-
-fn backup_keep(text: &str) -> Result<BackupKeep, &'static str> {
-    match text.trim().to_ascii_lowercase().as_str() {
-        "default" => Ok(BackupKeep::Default),
-        "off" => Ok(BackupKeep::Off),
-        // `7` may mean days, and would give up nearly all restore points.
-        _ => match time::parse(text).map(|keep| keep.as_secs()) {
-            Ok(seconds @ 1..=BACKUP_KEEP_SECONDS_MAX) if !time::has_no_unit(text) => {
-                Ok(BackupKeep::Seconds(seconds as u32))
-            }
-            _ => Err("give a time with its unit, from 1s to 90days, or `default` or `off`"),
-        },
-    }
-}
-
-fn scrub_rate(text: &str) -> Result<u64, &'static str> {
-    if text.trim().eq_ignore_ascii_case("off") {
-        return Ok(0);
-    }
-    size::parse_rate(text)
-        .ok()
-        .filter(|rate| *rate >= SCRUB_RATE_MIN)
-        .ok_or("give bytes a second, at least 64K, or `off`")
 }
 
 fn records(text: &str) -> Result<u32, &'static str> {
@@ -240,16 +213,8 @@ impl ServerFlags {
         config.trim_rate = self.trim_rate.unwrap_or(config.trim_rate);
         config.mounts_max = self.mounts_max.unwrap_or(config.mounts_max);
         config.replicas = self.replicas.unwrap_or(config.replicas);
-        config.backup = self.backup_change()?;
+        let store = backup_flags::store(self.backup_store.as_deref(), self.backup_s3_endpoint.clone())?;
+        config.backup = BackupChange { keep: self.backup_keep, store, scrub_rate: self.scrub_rate };
         Ok(config.validate()?)
-    }
-
-    fn backup_change(&self) -> anyhow::Result<BackupChange> {
-        let s3_endpoint = self.backup_s3_endpoint.clone();
-        let url = self.backup_store.as_deref().map(str::trim);
-        let is_bucket = url.is_some_and(|url| url != "default" && !url.starts_with("file:"));
-        ensure!(is_bucket || s3_endpoint.is_none(), "--backup-s3-endpoint needs a bucket in --backup-store");
-        let store = url.map(|url| (url != "default").then(|| StoreAddress { url: url.into(), s3_endpoint }));
-        Ok(BackupChange { keep: self.backup_keep, store, scrub_rate: self.scrub_rate })
     }
 }

@@ -330,7 +330,7 @@ impl<'a> Coordinator<'a> {
 
     /// Stops all uploads, and deletes the backup: its points lose their bytes from now on.
     async fn switch_off(&mut self, settings: &BackupSettings) -> Result<(), FsError> {
-        let why = "the backup is off; start a server with `--backup-keep default` to switch it on";
+        let why = "the backup is off; `pando cluster set --backup-keep default` switches it on";
         self.answer(&Err(refused(Errno::EINVAL, why)));
         *self.node.backup.state.lock() = BackupState::default();
         self.ask_shards(ChainOrder::Stop).await?;

@@ -52,6 +52,11 @@ pub(crate) fn config_of(address: &StoreAddress, cluster: &str) -> StoreConfig {
     StoreConfig { url: address.url.clone(), s3_endpoint: address.s3_endpoint.clone(), cluster: cluster.into() }
 }
 
+/// Creates the cluster's folder in a new store for its backup, and checks that the store works.
+pub(crate) async fn prepare(address: &StoreAddress, cluster: &str) -> Result<(), SegmentError> {
+    Store::open_in(&config_of(address, cluster), environment()).await?.check().await
+}
+
 pub(crate) fn folder_of(incarnation: Incarnation, shard: ShardId) -> String {
     format!("{}/{shard}", shards_of(incarnation))
 }

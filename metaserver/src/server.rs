@@ -12,7 +12,6 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use pando_raft::Host;
 use pando_rpc::{Access, Pool, Role, Tls};
-use pando_segments::Store;
 use pando_types::{FeatureLevel, NodeId};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
@@ -205,8 +204,7 @@ async fn check_backup_store(config: &Config, cluster: &str) -> Result<(), Server
     if last_map::read(&config.data).is_some_and(|map| map.backup.store.as_deref() == Some(address)) {
         return Ok(());
     }
-    let store = Store::open_in(&backup_store::config_of(address, cluster), backup_store::environment()).await?;
-    Ok(store.check().await?)
+    Ok(backup_store::prepare(address, cluster).await?)
 }
 
 fn read_tls(config: &Config) -> Result<Option<Tls>, ServerError> {

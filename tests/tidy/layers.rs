@@ -20,7 +20,7 @@ pub const LAYERS: &[Layer] = &[
             "verbs",
             "cluster",
             "mount_flags project_flags server_flags",
-            "group_flags tls",
+            "backup_flags group_flags tls",
             "monitor",
             "output",
             "data_directory limits mount_attribute runtime",

@@ -1,6 +1,7 @@
 //! `pando cluster`: verbs that concern all nodes of a cluster at once.
 
 mod advise;
+mod backup_settings;
 #[cfg(feature = "server")]
 mod recover;
 mod settings;
@@ -26,7 +27,7 @@ pub struct ClusterVerbArgs {
 enum Verb {
     /// Show how many nodes are needed for the current load and metadata, and which to drain
     Advise(ClusterArgs),
-    /// Change when the cluster heals, splits and merges; without flags, show these settings
+    /// Change how the cluster heals, splits, merges and backs up; without flags, show the settings
     Set(settings::PlacementFlags),
     /// Announce planned downtime, so that nodes keep their replicas while they are down
     Maintenance(settings::MaintenanceArgs),

@@ -7,12 +7,13 @@ use pando_tasks::WorkerKind;
 use pando_types::backup::RestorePoint;
 use pando_types::backup_settings::{BackupChange, BackupKeep};
 use pando_types::request::{ChainOrder, ChainReport, ConfigureBackup, ReadChain, ReleaseSegments};
+use pando_types::shard_map::ShardMap;
 use pando_types::{Errno, FsError, Generation, ShardId};
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::info;
 
-use crate::backup_store::BackupScope;
+use crate::backup_store::{self, BackupScope};
 use crate::backup_upload::{ShardUpload, UploadProgress};
 use crate::leader::Leader;
 use crate::node::LocalNode;
@@ -111,8 +112,21 @@ pub(crate) fn pin(node: &LocalNode) -> Result<(), FsError> {
 pub(crate) async fn configure(node: &LocalNode, change: BackupChange) -> Result<(), FsError> {
     let root = node.leading_replica(ShardId(0))?;
     let map = change_map(node, &root, |map| Ok(map.backup.apply(&change))).await?;
-    info!(settings = ?map.backup, "a node has configured the backup");
+    info!(settings = ?map.backup, "the backup is configured");
     Ok(())
+}
+
+/// See [`pando_types::request::SetBackup`].
+pub(crate) async fn set(node: &LocalNode, change: BackupChange) -> Result<ShardMap, FsError> {
+    node.leading_replica(ShardId(0))?;
+    BackupScope::of(&node.cluster)?;
+    if let Some(Some(address)) = &change.store {
+        let checked = backup_store::prepare(address, &node.cluster.store.info().cluster).await;
+        checked.map_err(|error| refused(Errno::EINVAL, &error.to_string()))?;
+    }
+    configure(node, change).await?;
+    node.backup.wake.notify_one();
+    Ok(ShardMap::clone(&*node.cluster.map()?))
 }
 
 /// Gives the cluster the settings of this node's configuration, as soon as it can take them.

@@ -63,6 +63,7 @@ pub(super) async fn dispatch(
         ClusterRequest::FindCrossingLinks(request) => answer(request, |r| links::find_crossing(node, r)).await,
         ClusterRequest::ListCutOffSnapshots(request) => answer(request, |_| cut_off::snapshots(node)).await,
         ClusterRequest::MakeRestorePoint(request) => answer(request, |r| backup::make_point(node, r.is_full)).await,
+        ClusterRequest::SetBackup(request) => answer(request, |r| Box::pin(backup::set(node, r.change))).await,
         ClusterRequest::AcceptRestore(request) => answer(request, |_| backup::accept(node)).await,
         ClusterRequest::PinRestorePoints(request) => answer(request, |_| ready(backup::pin(node))).await,
         ClusterRequest::ConfigurePlacement(request) => answer(request, |r| configure(node, r.changes)).await,

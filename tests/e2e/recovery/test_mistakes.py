@@ -109,3 +109,22 @@ def test_token_file_that_cannot_open_the_backup_is_a_problem():
             cluster.stop()
             cluster.start_node(1, "--token-file", file)
             assert ("holds another token" in str(cluster.ask("status")["problems"])) == is_problem
+
+
+def test_cluster_set_changes_the_backup_and_says_what_that_costs():
+    with harness.folder() as backups, disaster.cluster() as cluster:
+
+        def cost(*flags):
+            done = cluster.program.attempt("cluster", "set", cluster.address, *flags)
+            assert done.returncode == 0, done.stderr
+            return done.stderr
+
+        assert cost("--backup-keep=7d", "--scrub-rate=1M") == ""
+        assert "older than 2" in cost("--backup-keep=2h")
+        cluster.program.refusal("", "cluster", "set", cluster.address, "--backup-store=nowhere")
+        assert "former store" in cost(f"--backup-store=file://{backups}")
+        point = cluster.make_point()
+        assert harness.ask(*cluster.backup("verify", url=f"file://{backups}"))["time"] == point
+        shown = cluster.ask("cluster set")
+        assert (shown["backup_keep_seconds"], shown["scrub_rate"]) == (7200, 1 << 20)
+        assert "all restore points" in cost("--backup-keep=off")

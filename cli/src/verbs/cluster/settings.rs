@@ -1,11 +1,13 @@
-//! `pando cluster set|maintenance`: when a cluster heals, splits and merges by itself.
+//! `pando cluster set|maintenance`: the settings of a running cluster.
 
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
+use pando_client::backup_settings::{BackupChange, BackupSettings};
 use pando_client::placement::{PlacementChange, PlacementSettings};
 use serde_json::{Value, json};
 
+use super::backup_settings::{self, BackupFlags};
 use crate::cluster::{AdminConnection, ClusterArgs, UsageError};
 use crate::output::{self, Text, human, size, time};
 
@@ -36,6 +38,8 @@ pub(super) struct PlacementFlags {
     /// Bytes per second that one node sends to new replicas [initially: 100M]
     #[arg(long, value_name = "RATE", value_parser = size::parse_rate, env = "PANDO_CLUSTER_MOVE_RATE")]
     move_rate: Option<u64>,
+    #[command(flatten)]
+    backup: BackupFlags,
 }
 
 #[derive(Debug, clap::Args)]
@@ -70,9 +74,31 @@ pub(super) async fn set(flags: &PlacementFlags, as_json: bool) -> anyhow::Result
         flags.node_size.map(PlacementChange::NodeBytes),
         flags.move_rate.map(PlacementChange::MoveRate),
     ];
-    let settings = configure(&flags.cluster, changes.into_iter().flatten().collect()).await?;
-    output::print(as_json, &as_value(&settings), table(&settings))?;
+    let backup_change = flags.backup.change()?;
+    let connection = AdminConnection::open(&flags.cluster).await?;
+    let changed = async {
+        let placement = connection.meta.configure_placement(changes.into_iter().flatten().collect());
+        anyhow::Ok((connection.watch(placement).await?, configure_backup(&connection, backup_change).await?))
+    };
+    let changed = changed.await;
+    connection.close().await?;
+    let (placement, backup) = changed?;
+    let mut value = as_value(&placement);
+    backup_settings::add_keys(&backup, &mut value);
+    output::print(as_json, &value, table(&placement, &backup))?;
     Ok(ExitCode::SUCCESS)
+}
+
+async fn configure_backup(connection: &AdminConnection, change: BackupChange) -> anyhow::Result<BackupSettings> {
+    let before = *connection.watch(connection.meta.shard_map()).await?.backup;
+    if change == BackupChange::default() {
+        return Ok(before);
+    }
+    let after = connection.watch(connection.meta.configure_backup(change)).await?;
+    if let Some(cost) = backup_settings::cost(&before, &after) {
+        output::report(&cost);
+    }
+    Ok(after)
 }
 
 pub(super) async fn announce_maintenance(args: &MaintenanceArgs, as_json: bool) -> anyhow::Result<ExitCode> {
@@ -99,9 +125,9 @@ fn maintenance_end(settings: &PlacementSettings) -> Option<String> {
     (end > SystemTime::now()).then(|| human::date(end))
 }
 
-fn table(settings: &PlacementSettings) -> Text {
+fn table(settings: &PlacementSettings, backup: &BackupSettings) -> Text {
     let span = |seconds: Option<u32>| seconds.map_or("off".into(), |seconds| human::span(seconds.into()));
-    output::table(&[
+    let mut rows = vec![
         ("heal-after", span(settings.heal_after_seconds)),
         ("merge-after", span(settings.merge_after_seconds)),
         ("shards-min", settings.shards_min.to_string()),
@@ -110,7 +136,9 @@ fn table(settings: &PlacementSettings) -> Text {
         ("node-size", size::show(settings.node_bytes)),
         ("move-rate", format!("{}/s", size::show(settings.move_rate))),
         ("maintenance", maintenance_end(settings).map_or("off".into(), |end| format!("until {end}"))),
-    ])
+    ];
+    rows.extend(backup_settings::rows(backup));
+    output::table(&rows)
 }
 
 fn as_value(settings: &PlacementSettings) -> Value {

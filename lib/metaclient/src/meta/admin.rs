@@ -8,12 +8,13 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use futures::{StreamExt, TryStreamExt};
 use pando_types::backup::RestorePoint;
+use pando_types::backup_settings::{BackupChange, BackupSettings};
 use pando_types::comparison::Comparison;
 use pando_types::request::{
     AcceptRestore, Answer, ChangeNode, CollectGarbage, Collected, CompareReplicas, ForgetSilentClients,
     FragmentDirectory, FsckReport, ListSchedules, ListStaged, ListUnstoredSessions, MakeRestorePoint, MountInfo,
     MoveReplica, MoveStore, NodeChange, PinRestorePoints, RaiseLevel, ReadActivity, ReadMountInfo, ReadShardMap,
-    ReadSnapshotTotals, ReadStatus, ReadTotals, RunFsck, SplitShard, Status, StoreCheck, SumTotals, Totals,
+    ReadSnapshotTotals, ReadStatus, ReadTotals, RunFsck, SetBackup, SplitShard, Status, StoreCheck, SumTotals, Totals,
     TransferShard,
 };
 use pando_types::shard_map::ShardMap;
@@ -150,6 +151,11 @@ impl Meta {
     /// Lets a restored cluster delete segments. Returns whether it has waited for that.
     pub async fn accept_restore(&self) -> Result<bool, FsError> {
         self.calls.ask(ROOT_SLOT, AcceptRestore).await
+    }
+
+    /// Changes the settings of the backup, and returns all of them.
+    pub async fn configure_backup(&self, change: BackupChange) -> Result<BackupSettings, FsError> {
+        Ok(*self.calls.ask(ROOT_SLOT, SetBackup { change }).await?.backup)
     }
 
     /// Keeps all restore points for the next minute.

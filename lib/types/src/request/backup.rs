@@ -29,6 +29,12 @@ pub struct ConfigureBackup {
     pub change: BackupChange,
 }
 
+/// Applies the settings that an administrator gives. The answer is the new map.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SetBackup {
+    pub change: BackupChange,
+}
+
 /// Starts to give up the points before a generation, for `pando gc`. The answer is the generation
 /// that is released so far, or `None` if the points must stay.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

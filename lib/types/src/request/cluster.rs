@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::access::{EvictSession, ListRevoked, ListSessions, SessionReport, SetRevoked};
-use super::backup::{AcceptRestore, MakeRestorePoint, PinRestorePoints};
+use super::backup::{AcceptRestore, MakeRestorePoint, PinRestorePoints, SetBackup};
 use super::checks::{
     CheckSegments, CheckedSegments, FindCrossingLinks, FindSegmentUsers, FoundFiles, ListCutOffSnapshots,
 };
@@ -62,6 +62,7 @@ request_group! {
         ReserveShards => Option<u64>,
         ReadMountOverview => MountOverview,
         ForgetSilentClients => (),
+        SetBackup => ShardMap,
     }
 }
 
