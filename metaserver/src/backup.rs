@@ -17,7 +17,7 @@ use std::time::Duration;
 use pando_engine::{Kv, read};
 use pando_tasks::Worker;
 use pando_types::backup::{PointFigures, RestorePoint};
-use pando_types::backup_settings::{BackupChange, BackupKeep, BackupSettings};
+use pando_types::backup_settings::{BackupKeep, BackupSettings};
 use pando_types::request::ChainOrder;
 use pando_types::{Errno, FsError, Generation, Incarnation, InodeId, ShardId, Timestamp};
 use tokio::time::{Instant, timeout};
@@ -61,9 +61,8 @@ struct Coordinator<'a> {
     staging: StagingSessions,
 }
 
-/// Runs until it is dropped. `change` is from this node's configuration.
-pub(crate) async fn run(worker: Worker, node: Arc<LocalNode>, change: BackupChange) {
-    requests::announce(&node, change).await;
+/// Runs until it is dropped.
+pub(crate) async fn run(worker: Worker, node: Arc<LocalNode>) {
     let usual_pause = node.backup.interval / ROUNDS_PER_INTERVAL;
     let mut pause = usual_pause;
     let mut running = None;

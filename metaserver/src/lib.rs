@@ -59,6 +59,7 @@ pub use cluster::store::NodeStore;
 pub use node::disk_space::DiskSpace;
 pub use node::peers::Transport;
 pub use replica::ReplicaError;
+pub use server::backup_keys::BackupKeys;
 pub use server::config::{Config, ConfigError};
 pub use server::data_dir::DataDirError;
 pub use server::error::ServerError;

@@ -21,6 +21,7 @@ use crate::backup_store;
 use crate::cluster::level::NodeLevel;
 use crate::placement::resign::resign;
 use crate::service::Service;
+use backup_keys::BackupKeys;
 use config::Config;
 use data_dir::{DataDir, Identity};
 use error::ServerError;
@@ -30,6 +31,7 @@ use storage::Storage;
 use store::StoreUse;
 
 mod availability;
+pub(crate) mod backup_keys;
 pub mod config;
 mod damage;
 pub mod data_dir;
@@ -110,6 +112,9 @@ impl MetadataServer {
         check_backup_store(&config, &cluster).await?;
 
         let founding = directory.is_founding();
+        if founding {
+            backup_keys::begin(&config.data).map_err(|error| data_dir::io_error("write to", &config.data, error))?;
+        }
         let (labels, replicas, seeds) = (config.labels.clone(), config.replicas, config.join.clone());
         let membership = NodeMembership { address, labels, founding, replicas, seeds, joined, last_map: None };
         let (state, log, token) = (directory.state(), directory.log(), directory.token().clone());
@@ -200,7 +205,8 @@ fn recorded_level(directory: &DataDir) -> Arc<NodeLevel> {
 /// Tries a store for backups that the cluster does not use yet, so that a mistake does not end the
 /// working backup. One that is in use may be down: that must not keep a server from starting.
 async fn check_backup_store(config: &Config, cluster: &str) -> Result<(), ServerError> {
-    let Some(Some(address)) = &config.backup.store else { return Ok(()) };
+    let keys = BackupKeys::of(config);
+    let Some(Some(address)) = &keys.changed().unwrap_or(keys.configured).store else { return Ok(()) };
     if last_map::read(&config.data).is_some_and(|map| map.backup.store.as_deref() == Some(address)) {
         return Ok(());
     }

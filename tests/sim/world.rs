@@ -12,7 +12,8 @@ use std::time::Duration;
 use pando_engine::kv::any::AnyKv;
 use pando_engine::kv::mem::MemKv;
 use pando_metaserver::{
-    Clock, DiskSpace, NodeLevel, NodeMembership, NodeParts, NodeStore, RunningNode, ServerError, Service, Transport,
+    BackupKeys, Clock, DiskSpace, NodeLevel, NodeMembership, NodeParts, NodeStore, RunningNode, ServerError, Service,
+    Transport,
 };
 use pando_raft::{Host, RaftOptions};
 use pando_segments::{Store, StoreFaults};
@@ -315,7 +316,7 @@ impl World {
             mounts_max: pando_types::limits::SESSIONS_MAX,
             disk_space: Some(DiskSpace::with_probe(move || disk.is_nearly_full())),
             backup_interval: self.backup_interval,
-            backup_change: self.backup_change.clone(),
+            backup_keys: BackupKeys { configured: self.backup_change.clone(), data: None },
         }
     }
 

@@ -1,12 +1,10 @@
-//! Answers and sends the requests about the backup. Long work is left to its task (`backup.rs`).
+//! Answers the requests about the backup. Long work is left to its task (`backup.rs`).
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use pando_tasks::WorkerKind;
 use pando_types::backup::RestorePoint;
 use pando_types::backup_settings::{BackupChange, BackupKeep};
-use pando_types::request::{ChainOrder, ChainReport, ConfigureBackup, ReadChain, ReleaseSegments};
+use pando_types::request::{ChainOrder, ChainReport, ReadChain, ReleaseSegments};
 use pando_types::shard_map::ShardMap;
 use pando_types::{Errno, FsError, Generation, ShardId};
 use tokio::sync::{oneshot, watch};
@@ -26,7 +24,6 @@ const PIN_TIME: Duration = Duration::from_secs(60);
 /// All requests that wait share one point.
 const REQUESTS_MAX: usize = 256;
 const RELEASE_POLL: Duration = Duration::from_millis(20);
-const CONFIGURE_RETRY: Duration = Duration::from_secs(1);
 
 pub(crate) async fn read_chain(node: &LocalNode, request: ReadChain) -> Result<Box<ChainReport>, FsError> {
     let leader = node.leader(request.shard)?;
@@ -127,26 +124,6 @@ pub(crate) async fn set(node: &LocalNode, change: BackupChange) -> Result<ShardM
     configure(node, change).await?;
     node.backup.wake.notify_one();
     Ok(ShardMap::clone(&*node.cluster.map()?))
-}
-
-/// Gives the cluster the settings of this node's configuration, as soon as it can take them.
-pub(super) async fn announce(node: &Arc<LocalNode>, change: BackupChange) {
-    // A cluster whose level has no backup is not at fault.
-    while change != BackupChange::default() && BackupScope::of(&node.cluster).is_err() {
-        sleep(CONFIGURE_RETRY).await;
-    }
-    let worker = node.supervisor().worker(WorkerKind::BackupSettings);
-    worker.retry(|| send_settings(node, change.clone())).await;
-}
-
-async fn send_settings(node: &Arc<LocalNode>, change: BackupChange) -> Result<(), FsError> {
-    if change == BackupChange::default() {
-        return Ok(());
-    }
-    match node.leader(ShardId(0)) {
-        Ok(_) => configure(node, change).await.map(drop),
-        Err(_) => node.ask_shard(ShardId(0), ConfigureBackup { change }).await.map(drop),
-    }
 }
 
 /// See [`ReleaseSegments`].

@@ -10,6 +10,7 @@
 //! OWNER    the last mark that this directory has put into the store (`server/ownership.rs`)
 //! RESERVE  empty, with disk space for a start on a full disk (`server/reserve.rs`)
 //! RESTORING empty; a backup is being restored into the directory (`server/restore/target.rs`)
+//! SETTINGS the backup keys of earlier starts (`server/backup_keys.rs`)
 //! SWAP     empty; recovered databases are replacing the old ones (`server/recovery/swap.rs`)
 //! state/   the state database      log/   the Raft log
 //! ```

@@ -133,7 +133,17 @@ impl RebuiltPoint {
         kv.flush()?;
         target.directory.join(identity, backup.token.clone());
         let shards = manifest.chains.len();
-        Ok(RebuiltPoint { inodes, shards, lost_segments, object_store, revocations, target, store, old_nodes, watched_until })
+        Ok(RebuiltPoint {
+            inodes,
+            shards,
+            lost_segments,
+            object_store,
+            revocations,
+            target,
+            store,
+            old_nodes,
+            watched_until,
+        })
     }
 
     /// Retires all old nodes, and finishes the directory. Returns the id of its node.

@@ -10,14 +10,14 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use pando_engine::kv::any::AnyKv;
 use pando_raft::Host;
-use pando_tasks::{WorkerGroup, WorkerKind};
+use pando_tasks::{Worker, WorkerGroup, WorkerKind};
 use pando_types::NodeId;
-use pando_types::backup_settings::BackupChange;
 use pando_types::request::Secret;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::warn;
 
+use super::backup_keys::BackupKeys;
 use super::error::ServerError;
 use super::join::{self, NodeMembership};
 use crate::cluster::Cluster;
@@ -71,14 +71,14 @@ pub struct NodeParts {
     /// The time between two restore points.
     pub backup_interval: Duration,
     /// The settings of the backup that this node gives to its cluster.
-    pub backup_change: BackupChange,
+    pub backup_keys: BackupKeys,
 }
 
 /// A started node and its background tasks.
 pub struct RunningNode {
     pub(super) node: Arc<LocalNode>,
     collectors: Arc<Collectors>,
-    backup_change: BackupChange,
+    backup_keys: BackupKeys,
     workers: WorkerGroup,
 }
 
@@ -108,7 +108,7 @@ impl RunningNode {
                 mounts_max,
                 disk_space,
                 backup_interval,
-                backup_change,
+                backup_keys,
             } = parts;
             let cluster = Arc::new(Cluster::new(node, level, store.clone(), token, clock));
             if let Some(map) = membership.joined.clone() {
@@ -149,13 +149,13 @@ impl RunningNode {
                 return Err(error);
             }
             let workers = node.supervisor().group();
-            Ok(RunningNode { node, collectors, backup_change, workers })
+            Ok(RunningNode { node, collectors, backup_keys, workers })
         })
     }
 
     /// Starts the node's background tasks, and lets `service` answer requests with it.
     pub fn serve(&mut self, service: &Service, membership: NodeMembership) {
-        let RunningNode { node, collectors, backup_change, workers } = self;
+        let RunningNode { node, collectors, backup_keys, workers } = self;
         service.serve(node, collectors.clone());
         workers.start(WorkerKind::Watchdog, |worker| crate::status::workers::watch(worker, node.clone()));
         workers.start(WorkerKind::Heartbeats, |worker| node.clone().run_heartbeats(worker));
@@ -180,8 +180,7 @@ impl RunningNode {
         workers.start(WorkerKind::ProjectRetag, |worker| retag::run(worker, node.clone()));
         workers.start(WorkerKind::TreePurge, |worker| crate::cross_shard::purge::run(worker, node.clone()));
         workers.start(WorkerKind::TenantTable, |worker| tenants::follow_table(worker, node.clone()));
-        workers
-            .start(WorkerKind::RestorePoints, |worker| crate::backup::run(worker, node.clone(), backup_change.clone()));
+        workers.start(WorkerKind::RestorePoints, |worker| run_backup(worker, node.clone(), backup_keys.clone()));
         workers.start(WorkerKind::DamageMarks, |worker| crate::damage::sweep::run(worker, node.clone()));
         workers.start(WorkerKind::StagingAudit, |worker| crate::damage::audit::run(worker, node.clone()));
         workers.start(WorkerKind::Scrub, |worker| crate::scrub::run(worker, node.clone()));
@@ -225,6 +224,11 @@ impl RunningNode {
             Ok(stopped?)
         })
     }
+}
+
+async fn run_backup(worker: Worker, node: Arc<LocalNode>, keys: BackupKeys) {
+    keys.announce(&node).await;
+    crate::backup::run(worker, node).await;
 }
 
 /// The background tasks of each replica.

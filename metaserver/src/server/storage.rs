@@ -20,6 +20,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
+use super::backup_keys::BackupKeys;
 use super::config::Config;
 use super::error::ServerError;
 use super::join::NodeMembership;
@@ -105,7 +106,7 @@ impl Storage {
             mounts_max: self.config.mounts_max,
             disk_space: Some(DiskSpace::of(self.config.data.clone())),
             backup_interval: crate::backup::INTERVAL,
-            backup_change: self.config.backup.clone(),
+            backup_keys: BackupKeys::of(&self.config),
         };
         let running = RunningNode::start(parts, membership).await?;
         running.node.cluster.set_restored(restored);

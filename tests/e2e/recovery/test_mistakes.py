@@ -5,6 +5,7 @@ import shutil
 
 import harness
 import pytest
+from harness.waiting import wait_until
 
 from . import disaster
 
@@ -128,3 +129,26 @@ def test_cluster_set_changes_the_backup_and_says_what_that_costs():
         shown = cluster.ask("cluster set")
         assert (shown["backup_keep_seconds"], shown["scrub_rate"]) == (7200, 1 << 20)
         assert "all restore points" in cost("--backup-keep=off")
+
+
+def test_old_configuration_does_not_undo_a_newer_setting():
+    def keep_seconds():
+        return cluster.ask("cluster set")["backup_keep_seconds"]
+
+    def start(node, keep):
+        if node in cluster.servers:
+            cluster.servers[node].stop()
+        cluster.start_node(node, f"--backup-keep={keep}")
+
+    with disaster.cluster("--backup-keep=off", nodes=3) as cluster:
+        cluster.wait_healthy()
+        assert keep_seconds() == 0
+        start(2, "2h")
+        wait_until("a changed key counts", lambda: keep_seconds() == 7200)
+        point = cluster.make_point()
+        for node in (3, 4):
+            start(node, "off")
+            output = cluster.servers[node].output
+            wait_until("a warning", lambda output=output: "keeps its backup settings" in output())
+        assert keep_seconds() == 7200
+        assert point in cluster.points()

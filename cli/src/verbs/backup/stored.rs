@@ -13,7 +13,8 @@ use pando_client::backup_settings::StoreAddress;
 use pando_client::meta::checks::ReportedFile;
 use pando_client::{Client, ClientConfig, Meta, RetryPolicy, Timestamp};
 use pando_metaserver::restore::{
-    LaterRevocations, PointReader, RebuiltPoint, RestorePurpose, RestoreRequest, RestoreStep, StoredBackup, is_abandoned,
+    LaterRevocations, PointReader, RebuiltPoint, RestorePurpose, RestoreRequest, RestoreStep, StoredBackup,
+    is_abandoned,
 };
 use pando_process::signals;
 use pando_workflows::extract::{self, ExtractTarget, ExtractedTree};
@@ -177,7 +178,9 @@ fn describe_revocations(later: &LaterRevocations, json: &mut Value, text: &mut T
         ids.iter().for_each(|id| text.push(&format!("the {kind} {id} was revoked later, and stays revoked")));
     }
     if later.is_unknown {
-        text.push("the last restore point is damaged, so revoke again the certificates and S3 keys revoked since this one");
+        text.push(
+            "the last restore point is damaged, so revoke again the certificates and S3 keys revoked since this one",
+        );
     }
     json["revoked_later"] = json!({ "certificates": certificates, "s3_keys": keys, "known": !later.is_unknown });
 }

@@ -4,7 +4,9 @@ use std::cell::RefCell;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use pando_metaserver::recovery::{NewerBackup, RecoveredCluster, RecoveredShard, RecoveryRequest, RecoveryStep, recover};
+use pando_metaserver::recovery::{
+    NewerBackup, RecoveredCluster, RecoveredShard, RecoveryRequest, RecoveryStep, recover,
+};
 use serde_json::{Value, json};
 
 use crate::data_directory::DataDirectory;
@@ -88,7 +90,9 @@ fn to_text(recovered: &RecoveredCluster, is_dry_run: bool) -> output::Text {
     }
     if let Some(newer) = newer_backup {
         let fact = match newer {
-            NewerBackup::Point(point) => format!("the backup is newer: consider `pando backup restore --at {}`", point.date()),
+            NewerBackup::Point(point) => {
+                format!("the backup is newer: consider `pando backup restore --at {}`", point.date())
+            }
             NewerBackup::Unknown(why) => format!("the backup may be newer, but cannot be listed: {why}"),
         };
         text.push(&fact);

@@ -304,6 +304,9 @@ formats! {
     RestoredFile "file RESTORED" {
         1, level 1, since (0, 3, 0), ALWAYS, b"version = 1\nprevious = 5\nown = 7\nis_pending = true\n";
     }
+    SettingsFile "file SETTINGS" {
+        1, level 1, since (0, 4, 0), ALWAYS, b"\x01\x01\x02\0\0";
+    }
 
     // The object store. A staging folder holds segments too.
     Segment "segment" {

@@ -26,7 +26,8 @@ pub(super) async fn find(
 ) -> Option<NewerBackup> {
     match points(object_store, directory, map).await {
         Ok(points) => {
-            let is_newer = |point: &RestorePoint| (point.incarnation, point.generation) >= (map.incarnation, generation);
+            let is_newer =
+                |point: &RestorePoint| (point.incarnation, point.generation) >= (map.incarnation, generation);
             points.last().copied().filter(is_newer).map(NewerBackup::Point)
         }
         Err(error) => Some(NewerBackup::Unknown(error.to_string())),

@@ -9,13 +9,13 @@ use pando_engine::kv::any::AnyKv;
 use pando_engine::kv::rocks::RocksKv;
 use pando_raft::{Host, RaftOptions};
 use pando_rpc::{Access, Pool, RpcServer};
-use pando_types::backup_settings::BackupChange;
 use pando_types::limits::SESSIONS_MAX;
 
 use super::{RebuiltPoint, RestoreError};
 use crate::cluster::clock::Clock;
 use crate::cluster::level::NodeLevel;
 use crate::cluster::store::NodeStore;
+use crate::server::backup_keys::BackupKeys;
 use crate::server::config::DEFAULT_TRIM_RATE;
 use crate::server::error::ServerError;
 use crate::server::join::NodeMembership;
@@ -56,7 +56,7 @@ impl PointReader {
             mounts_max: SESSIONS_MAX,
             disk_space: None,
             backup_interval: crate::backup::INTERVAL,
-            backup_change: BackupChange::default(),
+            backup_keys: BackupKeys::default(),
         };
         let membership = NodeMembership { address: rpc.address().to_string(), ..NodeMembership::default() };
         let running = RunningNode::start_for_readers(parts, membership, &service).await?;

@@ -35,7 +35,10 @@ pub(super) enum LastAccess {
     /// That point is the one being restored.
     Unchanged,
     Unknown,
-    Known { revoked_certificates: BTreeMap<CertificateId, Timestamp>, valid_keys: BTreeSet<AccessKeyId> },
+    Known {
+        revoked_certificates: BTreeMap<CertificateId, Timestamp>,
+        valid_keys: BTreeSet<AccessKeyId>,
+    },
 }
 
 impl LastAccess {
