@@ -4,7 +4,6 @@
 //! Invariants: no input from a peer makes a process fail or exceed its memory limits. Every wait
 //! ends. Without TLS a server listens only on the loopback interface, unless its owner allows more.
 
-mod burst_reader;
 mod deadline;
 mod detours;
 mod error;

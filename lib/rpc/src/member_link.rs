@@ -6,6 +6,7 @@
 use std::io;
 use std::net::SocketAddr;
 
+use pando_tasks::BurstReader;
 use pando_types::withdrawn::CertificateId;
 use tokio::io::{AsyncRead, AsyncWrite, duplex};
 use tokio::net::{TcpListener, TcpStream};
@@ -13,7 +14,6 @@ use tokio::sync::mpsc::Receiver;
 use tokio_rustls::TlsStream;
 use tokio_util::either::Either;
 
-use crate::burst_reader::BurstReader;
 use crate::server::Access;
 use crate::socket_owner::{is_trusted, peer_uid};
 use crate::tls::Role;

@@ -8,6 +8,7 @@
 
 mod address_cache;
 mod blocking;
+mod burst_reader;
 mod faults;
 mod health;
 mod inline_task;
@@ -25,6 +26,7 @@ mod worker_kind;
 
 pub use address_cache::AddressCache;
 pub use blocking::run_blocking;
+pub use burst_reader::BurstReader;
 pub use faults::WorkerFault;
 pub use health::{WorkerCondition, WorkerProblem};
 pub use inline_task::inline;

@@ -1,38 +1,38 @@
-//! The HTTP client below object_store: trusted certificates, proxies, and progress of transfers.
+//! The HTTP client below object_store.
 //!
-//! object_store's own client reports no progress of an upload, and cannot bypass a proxy.
-//! Not here: deadlines and retries ([`super::objects`]).
+//! object_store's own client reports no progress of an upload, cannot bypass a proxy, and reads TLS
+//! in small pieces. Not here: deadlines and retries ([`super::objects`]).
 
-use std::fs::File;
-use std::sync::Arc;
+mod connector;
+mod progress;
+#[cfg(test)]
+mod transport_test;
+mod trust;
+
+use std::fmt;
 use std::time::Duration;
 
-use bytes::Bytes;
-use futures::{TryStreamExt, stream};
-use http_body_util::BodyExt;
+use http::header::{ACCEPT, PROXY_AUTHORIZATION, USER_AGENT};
+use http::{HeaderValue, Request, Response, Uri};
+use hyper::body::Incoming;
+use hyper_util::client::legacy::{self, Client};
+use hyper_util::rt::{TokioExecutor, TokioTimer};
 use object_store::ClientOptions;
 use object_store::client::{
-    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpResponseBody, HttpService,
+    HttpClient, HttpConnector, HttpError, HttpRequest, HttpResponse, HttpResponseBody, HttpService,
 };
-use pando_tasks::AddressCache;
-use pando_types::input;
-use pando_types::limits::CA_BUNDLE_BYTES_MAX;
-use parking_lot::Mutex;
-use reqwest::dns::{Addrs, Name, Resolve, Resolving};
-use reqwest::{Body, Certificate, Client, ClientBuilder, NoProxy, Proxy, Url};
-use tokio::time::Instant;
+use reqwest::Url;
+use tower::ServiceExt;
+use tower_http::follow_redirect::FollowRedirect;
+use tower_http::follow_redirect::policy::{FilterCredentials, Limited, PolicyExt, clone_body_fn};
 
-use super::classify::root_cause;
-use super::environment::{Environment, Profile, bad_setting};
+use self::connector::Connector;
+pub(super) use self::progress::TransferProgress;
+use self::progress::{RequestBody, ResponseBody, TimeLimits, retryable, timed_out};
+use super::environment::{Environment, Profile};
 use crate::error::SegmentError;
 
-/// An upload reports progress after each piece of this size.
-const PIECE_BYTES: usize = 64 << 10;
-/// Ends a request that makes progress, but too little to be of use.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(3600);
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// A credential service on this machine either accepts a connection at once, or does not exist.
-const DIRECT_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+const REDIRECTS_MAX: usize = 10;
 
 /// How a service is reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,66 +45,21 @@ pub(super) enum Route {
     Direct,
 }
 
-/// Records when a request has transferred bytes. It is passed in the request's extensions.
-#[derive(Debug, Clone)]
-pub(super) struct TransferProgress(Arc<Mutex<Movement>>);
-
-#[derive(Debug)]
-struct Movement {
-    has_moved: bool,
-    last: Instant,
-    longest_silence: Duration,
-}
-
-impl Default for TransferProgress {
-    fn default() -> TransferProgress {
-        let movement = Movement { has_moved: false, last: Instant::now(), longest_silence: Duration::ZERO };
-        TransferProgress(Arc::new(Mutex::new(movement)))
-    }
-}
-
-impl TransferProgress {
-    /// Whether bytes have moved since the last call.
-    pub(super) fn take(&self) -> bool {
-        std::mem::take(&mut self.0.lock().has_moved)
-    }
-
-    /// The time since bytes have moved, or since the request began.
-    pub(super) fn silence(&self) -> Duration {
-        self.0.lock().last.elapsed()
-    }
-
-    /// The longest silence so far, including the present one.
-    pub(super) fn longest_silence(&self) -> Duration {
-        let movement = self.0.lock();
-        movement.longest_silence.max(movement.last.elapsed())
-    }
-
-    pub(super) fn into_extensions(self) -> http::Extensions {
-        let mut extensions = http::Extensions::new();
-        extensions.insert(self);
-        extensions
-    }
-
-    /// The time until a request is sent, as for its hash, is no silence of the store.
-    fn note_sent(&self) {
-        self.0.lock().last = Instant::now();
-    }
-
-    fn report(&self) {
-        let mut movement = self.0.lock();
-        let now = Instant::now();
-        let longest_silence = movement.longest_silence.max(now - movement.last);
-        *movement = Movement { has_moved: true, last: now, longest_silence };
-    }
-}
-
 /// An HTTP client. Clones share their connections.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub(super) struct HttpTransport {
-    client: Client,
+    client: Client<Connector, RequestBody>,
+    connector: Connector,
+    user_agent: HeaderValue,
+    read_timeout: Option<Duration>,
     /// Takes the place of each request's URL, except for its query.
     pinned_url: Option<Url>,
+}
+
+impl fmt::Debug for HttpTransport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("HttpTransport").finish_non_exhaustive()
+    }
 }
 
 /// The headers of the answer to a PUT, in the extensions of its result.
@@ -117,21 +72,17 @@ impl HttpTransport {
         profile: &Profile,
         route: Route,
     ) -> Result<HttpTransport, SegmentError> {
-        // Fails only if the process has chosen its provider already.
-        let _ = rustls::crypto::ring::default_provider().install_default();
-        let bundle = environment.value("AWS_CA_BUNDLE").or(profile.ca_bundle.as_deref());
-        let mut roots = bundle.filter(|_| route == Route::Https).map(read_bundle).transpose()?.unwrap_or_default();
-        roots.extend(environment.parsed("AWS_PROXY_CA_CERTIFICATE", |pem| Certificate::from_pem(pem.as_bytes()))?);
-        let failed = |error: reqwest::Error| SegmentError::NoCertificates { why: root_cause(&error) };
-        if environment.flag("AWS_DISABLE_SYSTEM_CERTIFICATES")? != Some(true) {
-            match builder(environment, route)?.tls_certs_merge(roots.clone()).build() {
-                Ok(client) => return Ok(HttpTransport::of(client)),
-                Err(error) if route == Route::Https && roots.is_empty() => return Err(failed(error)),
-                // The system has no certificates, but they are not needed.
-                Err(_) => {}
-            }
-        }
-        builder(environment, route)?.tls_certs_only(roots).build().map(HttpTransport::of).map_err(failed)
+        let no_tuning = Environment::default();
+        let tuning = if route == Route::Direct { &no_tuning } else { environment };
+        let protocols = protocols(tuning)?;
+        let mut tls = trust::client_config(environment, profile, route == Route::Https)?;
+        tls.alpn_protocols = protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
+        let user_agent = environment.parsed("AWS_USER_AGENT", HeaderValue::from_str)?;
+        let user_agent = user_agent.unwrap_or(HeaderValue::from_static(concat!("pando/", env!("CARGO_PKG_VERSION"))));
+        let connector = Connector::new(environment, route, tls, user_agent.clone())?;
+        let client = client_builder(tuning)?.http2_only(protocols == ["h2"]).build(connector.clone());
+        let read_timeout = tuning.parsed("AWS_READ_TIMEOUT", humantime::parse_duration)?;
+        Ok(HttpTransport { client, connector, user_agent, read_timeout, pinned_url: None })
     }
 
     /// A client to which the `AWS_*` variables do not apply.
@@ -144,68 +95,66 @@ impl HttpTransport {
         HttpTransport { pinned_url: Some(url), ..self }
     }
 
-    fn of(client: Client) -> HttpTransport {
-        HttpTransport { client, pinned_url: None }
+    fn target(&self, asked: &Uri) -> Result<Uri, HttpError> {
+        let url = match self.pinned_url.clone() {
+            Some(mut url) => {
+                url.set_query(asked.query());
+                url
+            }
+            // object_store signs the URL in this normal form.
+            None => Url::parse(&asked.to_string()).map_err(retryable)?,
+        };
+        url.as_str().parse().map_err(retryable)
     }
 
-    fn url(&self, asked: &http::Uri) -> String {
-        let Some(mut url) = self.pinned_url.clone() else { return asked.to_string() };
-        url.set_query(asked.query());
-        url.into()
+    /// Sends a request, and follows redirects. Credentials are not sent to another origin.
+    async fn send(&self, request: Request<RequestBody>) -> Result<Response<Incoming>, legacy::Error> {
+        let send_once = tower::service_fn(|mut request: Request<RequestBody>| {
+            if let Some(authorization) = self.connector.proxy_authorization(request.uri()) {
+                request.headers_mut().insert(PROXY_AUTHORIZATION, authorization);
+            }
+            self.client.request(request)
+        });
+        let policy = Limited::new(REDIRECTS_MAX)
+            .and::<_, RequestBody, legacy::Error>(FilterCredentials::new())
+            .and::<_, RequestBody, legacy::Error>(clone_body_fn(RequestBody::copy_for_redirect));
+        FollowRedirect::with_policy(send_once, policy).oneshot(request).await
     }
 }
 
-fn builder(environment: &Environment, route: Route) -> Result<ClientBuilder, SegmentError> {
-    let agent = environment.parsed("AWS_USER_AGENT", http::HeaderValue::from_str)?;
-    let shuffles = route != Route::Direct && environment.flag("AWS_RANDOMIZE_ADDRESSES")? != Some(false);
-    let mut builder = Client::builder()
-        .dns_resolver(Arc::new(CachingResolver { names: AddressCache::default(), shuffles }))
-        .user_agent(agent.unwrap_or(http::HeaderValue::from_static(concat!("pando/", env!("CARGO_PKG_VERSION")))))
-        .https_only(route == Route::Https)
-        .http1_ignore_invalid_headers_in_responses(true)
-        .timeout(REQUEST_TIMEOUT)
-        .danger_accept_invalid_certs(environment.flag("AWS_ALLOW_INVALID_CERTIFICATES")? == Some(true));
-    if route == Route::Direct {
-        return Ok(builder.no_proxy().connect_timeout(DIRECT_CONNECT_TIMEOUT));
+/// The versions of HTTP to offer, by their names in TLS.
+fn protocols(environment: &Environment) -> Result<&'static [&'static str], SegmentError> {
+    if environment.flag("AWS_HTTP2_ONLY")? == Some(true) {
+        return Ok(&["h2"]);
     }
-    if let Some(proxy) = environment.parsed("AWS_PROXY_URL", Proxy::all)? {
-        builder = builder.proxy(proxy.no_proxy(environment.value("AWS_PROXY_EXCLUDES").and_then(NoProxy::from_string)));
+    if environment.flag("AWS_HTTP1_ONLY")? == Some(false) {
+        return Ok(&["h2", "http/1.1"]);
     }
-    tuned(builder.connect_timeout(CONNECT_TIMEOUT), environment)
+    Ok(&["http/1.1"])
 }
 
 /// Applies the variables that object_store defines for tuning connections.
-fn tuned(mut builder: ClientBuilder, environment: &Environment) -> Result<ClientBuilder, SegmentError> {
+fn client_builder(environment: &Environment) -> Result<legacy::Builder, SegmentError> {
     let duration = |name| environment.parsed(name, humantime::parse_duration);
-    if environment.flag("AWS_HTTP2_ONLY")? == Some(true) {
-        builder = builder.http2_prior_knowledge();
-    } else if environment.flag("AWS_HTTP1_ONLY")? != Some(false) {
-        builder = builder.http1_only();
-    }
+    let mut builder = Client::builder(TokioExecutor::new());
+    builder.timer(TokioTimer::new());
+    builder.pool_timer(TokioTimer::new());
+    builder.http1_ignore_invalid_headers_in_responses(true);
     if let Some(count) = environment.parsed("AWS_POOL_MAX_IDLE_PER_HOST", str::parse)? {
-        builder = builder.pool_max_idle_per_host(count);
+        builder.pool_max_idle_per_host(count);
     }
     if let Some(time) = duration("AWS_POOL_IDLE_TIMEOUT")? {
-        builder = builder.pool_idle_timeout(time);
-    }
-    if let Some(time) = duration("AWS_READ_TIMEOUT")? {
-        builder = builder.read_timeout(time);
+        builder.pool_idle_timeout(time);
     }
     if let Some(time) = duration("AWS_HTTP2_KEEP_ALIVE_TIMEOUT")? {
-        builder = builder.http2_keep_alive_timeout(time);
+        builder.http2_keep_alive_timeout(time);
     }
-    Ok(builder
-        .http2_keep_alive_interval(duration("AWS_HTTP2_KEEP_ALIVE_INTERVAL")?)
-        .http2_keep_alive_while_idle(environment.flag("AWS_HTTP2_KEEP_ALIVE_WHILE_IDLE")? == Some(true))
-        .http2_max_frame_size(environment.parsed("AWS_HTTP2_MAX_FRAME_SIZE", str::parse::<u32>)?))
-}
-
-fn read_bundle(path: &str) -> Result<Vec<Certificate>, SegmentError> {
-    let bad = |why: String| bad_setting("AWS_CA_BUNDLE or ca_bundle", &why);
-    let pem = File::open(path).and_then(|file| input::read_bytes(file, CA_BUNDLE_BYTES_MAX));
-    let pem = pem.map_err(|error| bad(format!("{path} cannot be read: {error}")))?;
-    let found = Certificate::from_pem_bundle(&pem).ok().filter(|found| !found.is_empty());
-    found.ok_or_else(|| bad(format!("{path} holds no certificate in PEM")))
+    if let Some(bytes) = environment.parsed("AWS_HTTP2_MAX_FRAME_SIZE", str::parse::<u32>)? {
+        builder.http2_max_frame_size(bytes);
+    }
+    builder.http2_keep_alive_interval(duration("AWS_HTTP2_KEEP_ALIVE_INTERVAL")?);
+    builder.http2_keep_alive_while_idle(environment.flag("AWS_HTTP2_KEEP_ALIVE_WHILE_IDLE")? == Some(true));
+    Ok(builder)
 }
 
 impl HttpConnector for HttpTransport {
@@ -217,31 +166,24 @@ impl HttpConnector for HttpTransport {
 #[async_trait::async_trait]
 impl HttpService for HttpTransport {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        let (head, body) = request.into_parts();
-        let progress = head.extensions.get::<TransferProgress>().cloned().unwrap_or_default();
+        let (mut head, body) = request.into_parts();
+        let progress = head.extensions.remove::<TransferProgress>().unwrap_or_default();
         progress.note_sent();
-        let body = match body.as_bytes() {
-            Some(bytes) => Body::from(bytes.clone()),
-            None => {
-                let progress = progress.clone();
-                let pieces = body.into_data_stream().map_ok(|part| stream::iter(pieces(part))).try_flatten();
-                Body::wrap_stream(pieces.inspect_ok(move |_| progress.report()))
-            }
-        };
+        head.uri = self.target(&head.uri)?;
+        head.headers.entry(ACCEPT).or_insert(HeaderValue::from_static("*/*"));
+        head.headers.entry(USER_AGENT).or_insert_with(|| self.user_agent.clone());
         let is_put = head.method == http::Method::PUT;
-        let sent = self.client.request(head.method, self.url(&head.uri)).headers(head.headers).body(body).send();
-        let mut response = http::Response::<Body>::from(sent.await.map_err(http_error)?);
+        let request = Request::from_parts(head, RequestBody::new(body, progress.clone()));
+
+        let limits = TimeLimits::from_now(self.read_timeout);
+        let answered = tokio::time::timeout_at(limits.next_deadline(), self.send(request)).await;
+        let mut response = answered.map_err(|_| retryable(timed_out()))?.map_err(retryable)?;
         remove_non_ascii(response.headers_mut());
         if is_put {
             let headers = PutHeaders(response.headers().clone());
             response.extensions_mut().insert(headers);
         }
-        Ok(response.map(|body| {
-            HttpResponseBody::new(body.map_err(http_error).map_frame(move |frame| {
-                progress.report();
-                frame
-            }))
-        }))
+        Ok(response.map(|frames| HttpResponseBody::new(ResponseBody::new(frames, progress, limits))))
     }
 }
 
@@ -251,34 +193,5 @@ fn remove_non_ascii(headers: &mut http::HeaderMap) {
     let names: Vec<_> = unreadable.map(|(name, _)| name.clone()).collect();
     for name in names {
         headers.remove(name);
-    }
-}
-
-fn pieces(mut part: Bytes) -> impl Iterator<Item = Result<Bytes, HttpError>> {
-    std::iter::from_fn(move || (!part.is_empty()).then(|| Ok(part.split_to(part.len().min(PIECE_BYTES)))))
-}
-
-/// Marks the error as retryable. Omits the URL, which contains the token of a web identity.
-fn http_error(error: reqwest::Error) -> HttpError {
-    HttpError::new(HttpErrorKind::Request, error.without_url())
-}
-
-#[derive(Clone)]
-struct CachingResolver {
-    names: AddressCache,
-    /// Spreads connections over all addresses of a host.
-    shuffles: bool,
-}
-
-impl Resolve for CachingResolver {
-    fn resolve(&self, name: Name) -> Resolving {
-        let CachingResolver { names, shuffles } = self.clone();
-        Box::pin(async move {
-            let mut addresses = names.resolve(&format!("{}:0", name.as_str())).await?;
-            if shuffles {
-                fastrand::shuffle(&mut addresses);
-            }
-            Ok(Box::new(addresses.into_iter()) as Addrs)
-        })
     }
 }

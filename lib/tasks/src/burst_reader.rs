@@ -18,7 +18,7 @@ thread_local! {
 }
 
 /// Passes writes on unchanged.
-pub(crate) struct BurstReader<S> {
+pub struct BurstReader<S> {
     stream: S,
     burst: Option<Burst>,
 }
@@ -29,7 +29,8 @@ struct Burst {
 }
 
 impl<S> BurstReader<S> {
-    pub(crate) fn new(stream: S) -> BurstReader<S> {
+    /// Wraps a socket.
+    pub fn new(stream: S) -> BurstReader<S> {
         BurstReader { stream, burst: None }
     }
 }

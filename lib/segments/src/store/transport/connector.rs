@@ -1,0 +1,228 @@
+//! Opens connections for the HTTP client: directly, through a proxy, or in a tunnel through one.
+//!
+//! A [`BurstReader`] lies below TLS, so that a download needs few system calls.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use http::header::USER_AGENT;
+use http::uri::Scheme;
+use http::{HeaderMap, HeaderValue, Uri};
+use hyper_rustls::{HttpsConnector, MaybeHttpsStream};
+use hyper_util::client::legacy::connect::dns::Name;
+use hyper_util::client::legacy::connect::proxy::Tunnel;
+use hyper_util::client::legacy::connect::{Connected, Connection, HttpConnector};
+use hyper_util::client::proxy::matcher::{Intercept, Matcher};
+use hyper_util::rt::TokioIo;
+use pando_tasks::{AddressCache, BurstReader};
+use reqwest::Url;
+use rustls::ClientConfig;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tower::{BoxError, Service, ServiceExt};
+
+use super::Route;
+use super::progress::timed_out;
+use crate::error::SegmentError;
+use crate::store::environment::Environment;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// A credential service on this machine either accepts a connection at once, or does not exist.
+const DIRECT_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
+const KEEPALIVE_PROBES: u32 = 3;
+/// The kernel closes a connection whose bytes stay unacknowledged for this long.
+const UNACKNOWLEDGED_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A connection without TLS to the service itself.
+pub(super) trait Socket: AsyncRead + AsyncWrite + Send + Unpin {
+    /// Whether a proxy reads the requests, which must then have the whole URL.
+    fn ends_at_proxy(&self) -> bool {
+        false
+    }
+}
+
+impl Socket for TcpStream {}
+
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> Socket for BurstReader<S> {}
+
+impl Socket for TokioIo<MaybeHttpsStream<TokioIo<TcpStream>>> {
+    fn ends_at_proxy(&self) -> bool {
+        true
+    }
+}
+
+impl Connection for Box<dyn Socket> {
+    fn connected(&self) -> Connected {
+        Connected::new().proxy(self.ends_at_proxy())
+    }
+}
+
+/// Opens a socket, and starts TLS on it if the URL asks for that.
+#[derive(Clone)]
+pub(super) struct Connector {
+    secured: HttpsConnector<Dialer>,
+    proxies: Arc<Matcher>,
+    timeout: Duration,
+}
+
+impl Connector {
+    pub(super) fn new(
+        environment: &Environment,
+        route: Route,
+        tls: ClientConfig,
+        user_agent: HeaderValue,
+    ) -> Result<Connector, SegmentError> {
+        let is_direct = route == Route::Direct;
+        let timeout = if is_direct { DIRECT_CONNECT_TIMEOUT } else { CONNECT_TIMEOUT };
+        let proxies = Arc::new(if is_direct { Matcher::builder().build() } else { proxies(environment)? });
+        let shuffles = !is_direct && environment.flag("AWS_RANDOMIZE_ADDRESSES")? != Some(false);
+        let tcp = tcp_connector(CachingResolver { names: AddressCache::default(), shuffles }, timeout);
+        // A proxy is spoken to in HTTP/1.1, whatever the service offers.
+        let mut tls_to_proxy = tls.clone();
+        tls_to_proxy.alpn_protocols.clear();
+        let to_proxy = HttpsConnector::from((tcp.clone(), tls_to_proxy));
+        let dialer = Dialer { tcp, to_proxy, proxies: proxies.clone(), user_agent };
+        let mut secured = HttpsConnector::from((dialer, tls));
+        if route == Route::Https {
+            secured.enforce_https();
+        }
+        Ok(Connector { secured, proxies, timeout })
+    }
+
+    /// The value of `Proxy-Authorization`, if a proxy reads this request and needs one.
+    pub(super) fn proxy_authorization(&self, target: &Uri) -> Option<HeaderValue> {
+        if is_https(target) {
+            return None;
+        }
+        self.proxies.intercept(target)?.basic_auth().cloned()
+    }
+}
+
+impl Service<Uri> for Connector {
+    type Response = MaybeHttpsStream<TokioIo<Box<dyn Socket>>>;
+    type Error = BoxError;
+    type Future = BoxFuture<'static, Result<Self::Response, BoxError>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, target: Uri) -> Self::Future {
+        let connecting = tokio::time::timeout(self.timeout, self.secured.clone().oneshot(target));
+        Box::pin(async move { connecting.await.map_err(|_| timed_out())? })
+    }
+}
+
+/// Opens a [`Socket`].
+#[derive(Clone)]
+struct Dialer {
+    tcp: HttpConnector<CachingResolver>,
+    to_proxy: HttpsConnector<HttpConnector<CachingResolver>>,
+    proxies: Arc<Matcher>,
+    user_agent: HeaderValue,
+}
+
+impl Dialer {
+    async fn dial(self, target: Uri) -> Result<Box<dyn Socket>, BoxError> {
+        let has_tls = is_https(&target);
+        Ok(match self.proxies.intercept(&target) {
+            None if has_tls => Box::new(BurstReader::new(self.tcp.oneshot(target).await?.into_inner())),
+            None => Box::new(self.tcp.oneshot(target).await?.into_inner()),
+            Some(proxy) if has_tls => self.open_tunnel(&proxy, target).await?,
+            Some(proxy) => Box::new(TokioIo::new(self.to_proxy.oneshot(proxy.uri().clone()).await?)),
+        })
+    }
+
+    async fn open_tunnel(self, proxy: &Intercept, target: Uri) -> Result<Box<dyn Socket>, BoxError> {
+        let headers = HeaderMap::from_iter([(USER_AGENT, self.user_agent)]);
+        let mut tunnel = Tunnel::new(proxy.uri().clone(), self.to_proxy).with_headers(headers);
+        if let Some(authorization) = proxy.basic_auth() {
+            tunnel = tunnel.with_auth(authorization.clone());
+        }
+        let stream = tunnel.oneshot(target).await?;
+        Ok(Box::new(BurstReader::new(TokioIo::new(stream))))
+    }
+}
+
+impl Service<Uri> for Dialer {
+    type Response = TokioIo<Box<dyn Socket>>;
+    type Error = BoxError;
+    type Future = BoxFuture<'static, Result<Self::Response, BoxError>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, target: Uri) -> Self::Future {
+        let dialer = self.clone();
+        Box::pin(async move { dialer.dial(target).await.map(TokioIo::new) })
+    }
+}
+
+fn is_https(target: &Uri) -> bool {
+    target.scheme() == Some(&Scheme::HTTPS)
+}
+
+fn tcp_connector(resolver: CachingResolver, timeout: Duration) -> HttpConnector<CachingResolver> {
+    let mut tcp = HttpConnector::new_with_resolver(resolver);
+    tcp.enforce_http(false);
+    // This is divided among a host's addresses, so that a dead one leaves time for the next.
+    tcp.set_connect_timeout(Some(timeout));
+    tcp.set_nodelay(true);
+    tcp.set_keepalive(Some(KEEPALIVE_INTERVAL));
+    tcp.set_keepalive_interval(Some(KEEPALIVE_INTERVAL));
+    tcp.set_keepalive_retries(Some(KEEPALIVE_PROBES));
+    tcp.set_tcp_user_timeout(Some(UNACKNOWLEDGED_TIMEOUT));
+    tcp
+}
+
+/// The proxy of `AWS_PROXY_URL`, or else those of the process's `HTTPS_PROXY` and its relatives.
+fn proxies(environment: &Environment) -> Result<Matcher, SegmentError> {
+    let Some(url) = environment.parsed("AWS_PROXY_URL", proxy_url)? else {
+        return Ok(Matcher::from_env());
+    };
+    let excludes = environment.value("AWS_PROXY_EXCLUDES").unwrap_or_default();
+    Ok(Matcher::builder().all(url.as_str()).no(excludes).build())
+}
+
+/// A matcher ignores a URL that it cannot use, and requests would then bypass the proxy.
+fn proxy_url(text: &str) -> Result<Url, BoxError> {
+    let url = if text.contains("://") { Url::parse(text)? } else { Url::parse(&format!("http://{text}"))? };
+    url.as_str().parse::<Uri>()?;
+    if !matches!(url.scheme(), "http" | "https") {
+        return Err("the scheme is not supported".into());
+    }
+    Ok(url)
+}
+
+#[derive(Clone)]
+struct CachingResolver {
+    names: AddressCache,
+    /// Spreads connections over all addresses of a host.
+    shuffles: bool,
+}
+
+impl Service<Name> for CachingResolver {
+    type Response = std::vec::IntoIter<SocketAddr>;
+    type Error = BoxError;
+    type Future = BoxFuture<'static, Result<Self::Response, BoxError>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, name: Name) -> Self::Future {
+        let CachingResolver { names, shuffles } = self.clone();
+        Box::pin(async move {
+            let mut addresses = names.resolve(&format!("{}:0", name.as_str())).await?;
+            if shuffles {
+                fastrand::shuffle(&mut addresses);
+            }
+            Ok(addresses.into_iter())
+        })
+    }
+}
