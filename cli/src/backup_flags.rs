@@ -31,7 +31,7 @@ pub fn parse_scrub_rate(text: &str) -> Result<u64, &'static str> {
     size::parse_rate(text)
         .ok()
         .filter(|rate| *rate >= SCRUB_RATE_MIN)
-        .ok_or("give bytes a second, at least 64K, or `off`")
+        .ok_or("give bytes per second, at least 64K, or `off`")
 }
 
 /// The value of `BackupChange::store`.

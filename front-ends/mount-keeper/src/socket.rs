@@ -26,7 +26,7 @@ pub fn listen(
         tracing::warn!(
             target: LOG_TARGET,
             %error,
-            "cannot listen on the mount's socket; Python is slower, and verbs may need --tls"
+            "cannot listen on the mount's socket; Python is slower, and commands may need --tls"
         );
     };
     let questions = QuestionService::new(client.clone(), credentials);

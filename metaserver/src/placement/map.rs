@@ -33,7 +33,7 @@ pub(crate) async fn change_map(
 ) -> Result<ShardMap, FsError> {
     for _ in 0..TRIES_MAX {
         let present = root.read(|view| pando_engine::read::shard_map(view)).await?;
-        let mut map = present.ok_or_else(|| FsError::unavailable("the cluster is being founded"))?;
+        let mut map = present.ok_or_else(|| FsError::unavailable("the cluster is being created"))?;
         if !change(&mut map)? {
             return Ok(map);
         }

@@ -20,7 +20,7 @@ use crate::placement::map::refused;
 pub(super) async fn current(node: &LocalNode) -> Result<(Arc<Projects>, ShardMap), FsError> {
     let root = node.leading_replica(ShardId(0))?;
     let map = root.read(|view| read::shard_map(view)).await?;
-    Ok((root.summary().projects.clone(), map.ok_or_else(|| FsError::unavailable("the cluster is being founded"))?))
+    Ok((root.summary().projects.clone(), map.ok_or_else(|| FsError::unavailable("the cluster is being created"))?))
 }
 
 /// Changes the table on the leader of shard 0, and returns it once every shard has it. `change`

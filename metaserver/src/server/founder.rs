@@ -57,7 +57,7 @@ pub(super) async fn settle(mut config: Config, pool: &Pool) -> Result<Config, Se
             last_notice = Some(Instant::now());
             if own != founder {
                 warn!(
-                    "waiting for a node of the cluster: {refusal}; only {founder} founds one, and this node is {own}"
+                    "waiting for a node of the cluster: {refusal}; only {founder} creates one, and this node is {own}"
                 );
             } else if let Some(cluster) = stored_cluster(&config).await? {
                 warn!(

@@ -21,7 +21,7 @@ pub(super) async fn poll(node: &LocalNode, caller: &Caller, poll: PollCacheGroup
         let _ = tokio::time::timeout(POLL_WAIT, last_change.wait_for(|number| *number != known.number)).await;
     }
     let changes = with_lists(node, term, |lists| lists.changes(caller.tenant, &poll));
-    changes.ok_or_else(|| FsError::unavailable("the list of members has begun anew"))
+    changes.ok_or_else(|| FsError::unavailable("the list of members was reset"))
 }
 
 fn with_lists<T>(node: &LocalNode, term: u64, work: impl FnOnce(&mut MemberLists) -> T) -> T {

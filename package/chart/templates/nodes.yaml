@@ -8,7 +8,7 @@ kind: PriorityClass
 metadata:
   name: {{ include "pando.clusterName" . }}
   labels: {{- include "pando.labels" (list . "node") | nindent 4 }}
-description: Pando's pods on each node. An upgrade waits for room instead of ending a job.
+description: Pando's pods on each node. An upgrade waits for free resources instead of ending a job.
 value: 1000000000
 preemptionPolicy: Never
 {{- end }}

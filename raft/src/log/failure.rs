@@ -32,7 +32,7 @@ impl LogFailure {
     pub fn record(&self, cause: &dyn Display) -> io::Error {
         let message = self.first.get_or_init(|| {
             let message = format!(
-                "the raft log in {} failed ({cause}) and accepts nothing until it is opened anew; check that disk",
+                "the raft log in {} failed ({cause}) and accepts nothing until it is opened again; check that disk",
                 self.dir.display()
             );
             tracing::error!("{message}");

@@ -427,7 +427,7 @@ async fn after_a_failed_fsync_nothing_is_accepted_until_it_is_opened_anew() {
     for (n, result) in refused.into_iter().enumerate() {
         let message = result.unwrap_err().to_string();
         assert!(message.contains(&dir.path().display().to_string()), "{n}: {message}");
-        assert!(message.contains("EIO") && message.contains("opened anew"), "{n}: {message}");
+        assert!(message.contains("EIO") && message.contains("opened again"), "{n}: {message}");
     }
     drop((log, other, db));
     let db = open(dir.path());

@@ -81,7 +81,7 @@ fn warm_in_group(worker: &WalkWorker, path: &Path, begun: Instant, pin_seconds: 
     }
     if unheld_bytes > 0 {
         return Err(io::Error::other(format!(
-            "the cache group has no room for {unheld_bytes} of its bytes, or no member answers; see `pando top`"
+            "the cache group has no space for {unheld_bytes} of its bytes, or no member answers; see `pando top`"
         )));
     }
     Ok(())

@@ -91,7 +91,7 @@ def test_warm_fills_and_pins_without_a_byte_for_the_caller(rig):
     holder.crash()
     assert metric(holder, "cache_group_pinned_bytes") // MIB == 16
     full = harness.attempt("warm", "--group", holder.point / "file-2")
-    assert full.returncode == 1 and "has no room" in full.stderr
+    assert full.returncode == 1 and "has no space" in full.stderr
     harness.run("warm", "--group", "--unpin", holder.point)
     harness.run("warm", "--group", holder.point / "file-2")
     assert rig.fetched_mib() == 8

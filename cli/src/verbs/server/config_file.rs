@@ -75,7 +75,7 @@ pub(super) fn load(path: &Path, command: &Command, words: &[OsString]) -> anyhow
 fn matches(command: &Command, words: impl Iterator<Item = OsString>) -> anyhow::Result<ArgMatches> {
     let parsed = command.clone().no_binary_name(true).try_get_matches_from(words);
     let verb = parsed.map_err(|error| anyhow!(reason(&error)))?.remove_subcommand();
-    Ok(verb.context("the command line has no verb")?.1)
+    Ok(verb.context("the command line has no subcommand")?.1)
 }
 
 fn read(path: &Path) -> anyhow::Result<String> {

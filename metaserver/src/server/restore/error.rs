@@ -56,7 +56,7 @@ pub enum RestoreError {
     Engine(#[from] EngineError),
     #[error(transparent)]
     Read(#[from] ReadError),
-    #[error("cannot write the metadata ({0}); check that its disk has room")]
+    #[error("cannot write the metadata ({0}); check that its disk has free space")]
     State(#[from] KvError),
 }
 
