@@ -86,4 +86,17 @@ fn without_ca_certificates_http_works_and_https_says_what_to_install() {
     let pando = Pando::prepare(options);
     let message = assert_one_line_error(&run(pando.command(), DEADLINE), 1);
     assert!(message.contains("install the package ca-certificates"), "{message}");
+    assert!(message.contains("SSL_CERT_FILE: /dev/null holds no certificate"), "{message}");
+}
+
+#[test]
+fn invalid_proxy_is_named_and_not_bypassed() {
+    needs::pando();
+    let server = S3Server::start();
+    let mut options = options(&server);
+    options.envs.push(("HTTP_PROXY".into(), "htp://user:secret@127.0.0.1:1".into()));
+    options.envs.push(("NO_PROXY".into(), String::new()));
+    let pando = Pando::prepare(options);
+    let message = assert_one_line_error(&run(pando.command(), DEADLINE), 1);
+    assert!(message.contains("HTTP_PROXY cannot be used") && !message.contains("secret"), "{message}");
 }

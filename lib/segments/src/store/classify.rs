@@ -78,6 +78,9 @@ fn classify_remote(error: &StoreError, store: &str) -> RequestFailure {
 
 /// Translates the error of a request that got no complete answer.
 pub(super) fn classify_transport(error: &(dyn StdError + 'static), store: &str) -> RequestFailure {
+    if let Some(bad_setting) = causes(error).find_map(|cause| cause.downcast_ref::<SegmentError>()) {
+        return RequestFailure::Other(bad_setting.clone());
+    }
     let why = root_cause(error);
     if why.contains("invalid peer certificate") {
         let advice = "name its CA in AWS_CA_BUNDLE or SSL_CERT_FILE, and check its host name and this machine's clock";
@@ -137,6 +140,10 @@ fn classify_status(status: u16, code: Option<&str>, store: &str) -> RequestFailu
         (_, "UserProjectMissing") => {
             let advice = "switch Requester Pays off for this bucket";
             return unsuitable(store, format!("wants a project to bill ({why})"), advice);
+        }
+        (407, _) => {
+            let advice = "correct the user and the password in the proxy's URL";
+            return unsuitable(store, format!("is behind a proxy that refuses the request ({why})"), advice);
         }
         (429 | 503, _) | (_, "SlowDown") => SegmentError::Busy { store: owned, why },
         (403, _) | (_, "BlobImmutableDueToPolicy" | "BlobImmutableDueToLegalHold" | "ContainerDisabled") => {
@@ -250,6 +257,7 @@ mod tests {
             (400, Some("ExpiredToken"), "Credentials"),
             (403, Some("AccessDenied"), "Forbidden"),
             (301, None, "Region"),
+            (407, None, "Unsuitable"),
             (503, Some("SlowDown"), "Busy+"),
             (500, None, "Failed+"),
             (429, None, "Busy+"),

@@ -134,6 +134,12 @@ impl Environment {
         }
     }
 
+    /// The first of these variables that is set, with its name. An empty one hides the others.
+    pub(crate) fn first_set(&self, names: [&'static str; 2]) -> Option<(&'static str, &str)> {
+        let name = names.into_iter().find(|name| self.variables.contains_key(*name))?;
+        Some((name, self.value(name)?))
+    }
+
     /// A variable that is set and not empty.
     pub(crate) fn value(&self, key: &str) -> Option<&str> {
         self.variables.get(key).map(String::as_str).filter(|value| !value.is_empty())

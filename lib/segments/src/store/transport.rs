@@ -5,6 +5,7 @@
 
 mod connector;
 mod progress;
+mod proxies;
 #[cfg(test)]
 mod transport_test;
 mod trust;

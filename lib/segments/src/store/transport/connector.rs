@@ -9,16 +9,14 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use http::header::USER_AGENT;
-use http::uri::Scheme;
 use http::{HeaderMap, HeaderValue, Uri};
 use hyper_rustls::{HttpsConnector, MaybeHttpsStream};
 use hyper_util::client::legacy::connect::dns::Name;
 use hyper_util::client::legacy::connect::proxy::Tunnel;
 use hyper_util::client::legacy::connect::{Connected, Connection, HttpConnector};
-use hyper_util::client::proxy::matcher::{Intercept, Matcher};
+use hyper_util::client::proxy::matcher::Intercept;
 use hyper_util::rt::TokioIo;
 use pando_tasks::{AddressCache, BurstReader};
-use reqwest::Url;
 use rustls::ClientConfig;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
@@ -26,7 +24,9 @@ use tower::{BoxError, Service, ServiceExt};
 
 use super::Route;
 use super::progress::timed_out;
+use super::proxies::{Proxies, is_https};
 use crate::error::SegmentError;
+use crate::store::classify::root_cause;
 use crate::store::environment::Environment;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -65,7 +65,7 @@ impl Connection for Box<dyn Socket> {
 #[derive(Clone)]
 pub(super) struct Connector {
     secured: HttpsConnector<Dialer>,
-    proxies: Arc<Matcher>,
+    proxies: Arc<Proxies>,
     timeout: Duration,
 }
 
@@ -78,7 +78,9 @@ impl Connector {
     ) -> Result<Connector, SegmentError> {
         let is_direct = route == Route::Direct;
         let timeout = if is_direct { DIRECT_CONNECT_TIMEOUT } else { CONNECT_TIMEOUT };
-        let proxies = Arc::new(if is_direct { Matcher::builder().build() } else { proxies(environment)? });
+        let proxies =
+            if is_direct { Proxies::default() } else { Proxies::new(environment, &Environment::of_process())? };
+        let proxies = Arc::new(proxies);
         let shuffles = !is_direct && environment.flag("AWS_RANDOMIZE_ADDRESSES")? != Some(false);
         let tcp = tcp_connector(CachingResolver { names: AddressCache::default(), shuffles }, timeout);
         // A proxy is spoken to in HTTP/1.1, whatever the service offers.
@@ -98,7 +100,8 @@ impl Connector {
         if is_https(target) {
             return None;
         }
-        self.proxies.intercept(target)?.basic_auth().cloned()
+        // An invalid proxy is reported when the connection is opened.
+        self.proxies.choose(target).ok()??.basic_auth().cloned()
     }
 }
 
@@ -122,22 +125,27 @@ impl Service<Uri> for Connector {
 struct Dialer {
     tcp: HttpConnector<CachingResolver>,
     to_proxy: HttpsConnector<HttpConnector<CachingResolver>>,
-    proxies: Arc<Matcher>,
+    proxies: Arc<Proxies>,
     user_agent: HeaderValue,
 }
 
 impl Dialer {
     async fn dial(self, target: Uri) -> Result<Box<dyn Socket>, BoxError> {
+        if let Some(proxy) = self.proxies.choose(&target)? {
+            let dialed = self.dial_proxy(&proxy, target).await;
+            return dialed
+                .map_err(|error| format!("through the proxy {}: {}", proxy.uri(), root_cause(&*error)).into());
+        }
         let has_tls = is_https(&target);
-        Ok(match self.proxies.intercept(&target) {
-            None if has_tls => Box::new(BurstReader::new(self.tcp.oneshot(target).await?.into_inner())),
-            None => Box::new(self.tcp.oneshot(target).await?.into_inner()),
-            Some(proxy) if has_tls => self.open_tunnel(&proxy, target).await?,
-            Some(proxy) => Box::new(TokioIo::new(self.to_proxy.oneshot(proxy.uri().clone()).await?)),
-        })
+        let stream = self.tcp.oneshot(target).await?.into_inner();
+        Ok(if has_tls { Box::new(BurstReader::new(stream)) } else { Box::new(stream) })
     }
 
-    async fn open_tunnel(self, proxy: &Intercept, target: Uri) -> Result<Box<dyn Socket>, BoxError> {
+    async fn dial_proxy(self, proxy: &Intercept, target: Uri) -> Result<Box<dyn Socket>, BoxError> {
+        if !is_https(&target) {
+            let stream = self.to_proxy.oneshot(proxy.uri().clone()).await?;
+            return Ok(Box::new(TokioIo::new(stream)));
+        }
         let headers = HeaderMap::from_iter([(USER_AGENT, self.user_agent)]);
         let mut tunnel = Tunnel::new(proxy.uri().clone(), self.to_proxy).with_headers(headers);
         if let Some(authorization) = proxy.basic_auth() {
@@ -163,10 +171,6 @@ impl Service<Uri> for Dialer {
     }
 }
 
-fn is_https(target: &Uri) -> bool {
-    target.scheme() == Some(&Scheme::HTTPS)
-}
-
 fn tcp_connector(resolver: CachingResolver, timeout: Duration) -> HttpConnector<CachingResolver> {
     let mut tcp = HttpConnector::new_with_resolver(resolver);
     tcp.enforce_http(false);
@@ -178,25 +182,6 @@ fn tcp_connector(resolver: CachingResolver, timeout: Duration) -> HttpConnector<
     tcp.set_keepalive_retries(Some(KEEPALIVE_PROBES));
     tcp.set_tcp_user_timeout(Some(UNACKNOWLEDGED_TIMEOUT));
     tcp
-}
-
-/// The proxy of `AWS_PROXY_URL`, or else those of the process's `HTTPS_PROXY` and its relatives.
-fn proxies(environment: &Environment) -> Result<Matcher, SegmentError> {
-    let Some(url) = environment.parsed("AWS_PROXY_URL", proxy_url)? else {
-        return Ok(Matcher::from_env());
-    };
-    let excludes = environment.value("AWS_PROXY_EXCLUDES").unwrap_or_default();
-    Ok(Matcher::builder().all(url.as_str()).no(excludes).build())
-}
-
-/// A matcher ignores a URL that it cannot use, and requests would then bypass the proxy.
-fn proxy_url(text: &str) -> Result<Url, BoxError> {
-    let url = if text.contains("://") { Url::parse(text)? } else { Url::parse(&format!("http://{text}"))? };
-    url.as_str().parse::<Uri>()?;
-    if !matches!(url.scheme(), "http" | "https") {
-        return Err("the scheme is not supported".into());
-    }
-    Ok(url)
 }
 
 #[derive(Clone)]

@@ -185,12 +185,16 @@ async fn plain_http_is_handed_to_a_proxy_unless_it_is_direct() {
     assert!(!store.only_head().contains("proxy-authorization"));
 }
 
-#[test]
-fn unusable_proxy_is_refused_and_not_bypassed() {
-    for url in ["ftp://user:secret@proxy", "http://", "proxy:port"] {
-        let environment = Environment::of([("AWS_PROXY_URL", url)]);
-        let refusal = HttpTransport::new(&environment, &Profile::default(), Route::Http).unwrap_err().to_string();
-        assert!(refusal.contains("AWS_PROXY_URL") && !refusal.contains("secret"), "{refusal}");
+#[tokio::test]
+async fn proxy_that_is_down_is_named_without_its_password() {
+    let closed_port = tokio::net::TcpSocket::new_v4().unwrap();
+    closed_port.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let address = closed_port.local_addr().unwrap();
+    let client = transport(Route::Http, &[("AWS_PROXY_URL", &format!("user:secret@{address}"))]);
+    for scheme in ["http", "https"] {
+        let failure = get(&client, &format!("{scheme}://{address}")).await.unwrap_err();
+        assert!(failure.starts_with(&format!("through the proxy http://{address}/: ")), "{failure}");
+        assert!(!failure.contains("secret"));
     }
 }
 

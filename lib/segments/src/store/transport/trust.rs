@@ -27,7 +27,7 @@ pub(super) fn client_config(
     let _ = rustls::crypto::ring::default_provider().install_default();
     let builder = ClientConfig::builder();
     let provider = builder.crypto_provider().clone();
-    let roots = extra_roots(environment, profile, needs_tls)?;
+    let mut roots = extra_roots(environment, profile, needs_tls)?;
     let uses_system = environment.flag("AWS_DISABLE_SYSTEM_CERTIFICATES")? != Some(true);
     if environment.flag("AWS_ALLOW_INVALID_CERTIFICATES")? == Some(true) {
         let verifier = Arc::new(AcceptAll(provider));
@@ -39,7 +39,7 @@ pub(super) fn client_config(
                 let verifier = Arc::new(verifier);
                 return Ok(builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth());
             }
-            Err(error) if needs_tls && roots.is_empty() => return Err(no_certificates(&error)),
+            Err(error) if needs_tls && roots.is_empty() => roots = reread_system_file(&error)?,
             // The system has no certificates, but they are not needed.
             Err(_) => {}
         }
@@ -55,23 +55,31 @@ fn no_certificates(error: &rustls::Error) -> SegmentError {
     SegmentError::NoCertificates { why: error.to_string() }
 }
 
+/// The verifier does not say why it has found nothing in `SSL_CERT_FILE`, and trips over a BOM.
+fn reread_system_file(error: &rustls::Error) -> Result<Certificates, SegmentError> {
+    let path = std::env::var("SSL_CERT_FILE").unwrap_or_default();
+    if path.is_empty() {
+        return Err(no_certificates(error));
+    }
+    read_bundle(&path).map_err(|why| SegmentError::NoCertificates { why: format!("SSL_CERT_FILE: {why}") })
+}
+
 fn extra_roots(environment: &Environment, profile: &Profile, needs_tls: bool) -> Result<Certificates, SegmentError> {
     let mut roots = Vec::new();
     let bundle = environment.value("AWS_CA_BUNDLE").or(profile.ca_bundle.as_deref());
     if needs_tls && let Some(path) = bundle {
-        roots = read_bundle(path)?;
+        roots = read_bundle(path).map_err(|why| bad_setting("AWS_CA_BUNDLE or ca_bundle", &why))?;
     }
     let of_proxy = environment.parsed("AWS_PROXY_CA_CERTIFICATE", |pem| parse_pem(pem.as_bytes()))?;
     roots.extend(of_proxy.unwrap_or_default());
     Ok(roots)
 }
 
-fn read_bundle(path: &str) -> Result<Certificates, SegmentError> {
-    let bad = |why: String| bad_setting("AWS_CA_BUNDLE or ca_bundle", &why);
+fn read_bundle(path: &str) -> Result<Certificates, String> {
     let pem = File::open(path).and_then(|file| input::read_bytes(file, CA_BUNDLE_BYTES_MAX));
-    let pem = pem.map_err(|error| bad(format!("{path} cannot be read: {error}")))?;
+    let pem = pem.map_err(|error| format!("{path} cannot be read: {error}"))?;
     let found = parse_pem(&pem).ok().filter(|found| !found.is_empty());
-    found.ok_or_else(|| bad(format!("{path} holds no certificate in PEM")))
+    found.ok_or_else(|| format!("{path} holds no certificate in PEM"))
 }
 
 fn parse_pem(pem: &[u8]) -> Result<Certificates, rustls::pki_types::pem::Error> {
