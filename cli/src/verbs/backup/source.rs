@@ -44,7 +44,7 @@ pub struct SourceArgs {
 #[derive(Debug, clap::Args)]
 pub struct ClusterIdFlag {
     /// Id of the cluster, if the token opens the backups of several clusters in the store
-    #[arg(long = "cluster", value_name = "ID", env = "PANDO_RESTORE_CLUSTER")]
+    #[arg(long = "cluster", value_name = "ID")]
     pub id: Option<String>,
 }
 

@@ -10,14 +10,14 @@ use crate::output::{human, size};
 pub(super) struct BackupFlags {
     /// How far back the cluster can be restored, like 12h; `off` deletes the backup; `default` is
     /// one hour, which `pando gc` may shorten [initially: default]
-    #[arg(long, value_name = "TIME", value_parser = backup_flags::parse_keep, env = "PANDO_CLUSTER_BACKUP_KEEP")]
+    #[arg(long, value_name = "TIME", value_parser = backup_flags::parse_keep)]
     backup_keep: Option<BackupKeep>,
     /// Another store for the backup, or `default` for the object store; a change gives up all
     /// restore points [initially: default]
-    #[arg(long, value_name = "URL", env = "PANDO_CLUSTER_BACKUP_STORE")]
+    #[arg(long, value_name = "URL")]
     backup_store: Option<String>,
     /// Endpoint of --backup-store, if it is S3-compatible
-    #[arg(long, value_name = "URL", env = "PANDO_CLUSTER_BACKUP_S3_ENDPOINT")]
+    #[arg(long, value_name = "URL")]
     backup_s3_endpoint: Option<String>,
     /// Bytes per second that each node reads from the store to find damaged data, or `off`
     /// [initially: off]
