@@ -218,7 +218,13 @@ impl Namespace {
         // Changes made after this point may be missing from the answer.
         let change_count = delegation.change_count();
         delegation.deliver().await;
-        let attr = self.meta.getattr(inode).await?;
+        // An adopted directory's delegation does not keep other clients out of its subdirectories.
+        let is_exclusive = delegation.is_active() && (inode == delegation.root || !delegation.is_adopted);
+        let kept = if is_exclusive { self.meta.attr_since_own_change(inode) } else { None };
+        let attr = match kept {
+            Some(attr) => attr,
+            None => self.meta.getattr(inode).await?,
+        };
         delegation.update_attr(&attr, change_count);
         Ok(attr)
     }

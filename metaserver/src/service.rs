@@ -22,6 +22,7 @@ use crate::collect::{Collector, Collectors};
 use crate::incarnation;
 use crate::leader::leases::scope;
 use crate::node::LocalNode;
+use parent_attrs::WantedParents;
 
 mod any_replica;
 mod cache_group;
@@ -34,6 +35,7 @@ mod logged;
 mod monitor;
 mod mount_summary;
 mod node_poll;
+mod parent_attrs;
 mod peer;
 mod session;
 mod status;
@@ -147,6 +149,7 @@ impl Handler for Service {
             && Some(caller.release) >= FeatureLevel::LINK_LEASES.first_release();
         let is_live = !matches!(&message.request, Request::Read(read) if read.snapshot.is_some());
         let epoch = message.epoch;
+        let wanted_parents = WantedParents::of(&message.request);
         let result = self.dispatch_measured(&caller, message).await;
         let Some(node) = node else { return ResponseMessage::new(result) };
         let result = result.map_err(|error| node.complete_redirect(error, &caller, epoch));
@@ -163,6 +166,10 @@ impl Handler for Service {
                 writers::written_elsewhere(&node, caller.session, answer)
             }
             _ => Vec::new(),
+        };
+        let result = match wanted_parents {
+            Some(parents) => result.map(|answer| parents.add_to(answer, &node)),
+            None => result,
         };
         ResponseMessage { generation: node.cluster.clock.generation(), level, leases, time, result, written_elsewhere }
     }

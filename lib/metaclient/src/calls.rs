@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 use futures::future::{BoxFuture, join_all};
 use pando_types::caller::User;
 use pando_types::request::{
-    Answer, ApplyChange, Ask, ChangeHints, CloseSession, InodeRead, JoinSession, OpenSession, Request, RequestMessage,
-    Response,
+    Answer, ApplyChange, Ask, ChangeHints, CloseSession, InodeRead, JoinSession, OpenSession, ReplyWithDirectories,
+    Request, RequestMessage, Response,
 };
 use pando_types::{Command, Envelope, Errno, ErrorKind, FsError, InodeId, OpId, Reply, SessionId, ShardId, SlotId};
 use tokio::time::timeout_at;
@@ -23,6 +23,7 @@ pub(crate) use self::open_files::protect_open_files;
 use crate::boot_clock::BootInstant;
 use crate::change_record::{ChangeOutcome, ChangeRecord};
 use crate::connection::{ClusterConnection, ROOT_SLOT};
+use crate::copies::Fetched;
 use crate::copies::changes::OwnChange;
 use crate::previous_session::SessionFile;
 use crate::recall_loop::{self, declare, keep_alive};
@@ -61,6 +62,7 @@ struct NextChange {
 pub(crate) fn outcome_of(answer: &Result<Response, CallFailure>) -> ChangeOutcome {
     match answer {
         Ok(Response::Reply(reply)) => ChangeOutcome::of_reply(reply),
+        Ok(Response::ReplyWithDirectories(answer)) => ChangeOutcome::of_reply(&answer.reply),
         Err(CallFailure::HeldBack { .. } | CallFailure::Cancelled(_)) => ChangeOutcome::NotApplied,
         Err(CallFailure::Error(error)) if error.kind == ErrorKind::User => ChangeOutcome::NotApplied,
         _ => ChangeOutcome::Unknown,
@@ -130,11 +132,17 @@ impl Calls {
     /// The box keeps the futures of all verbs small, and far from the compiler's nesting limit.
     fn apply_boxed(&self, slot: SlotId, command: Command) -> BoxFuture<'_, Result<Reply, FsError>> {
         Box::pin(async move {
-            let caches = self.connection.leases.are_enabled();
-            let mut change = caches.then(|| OwnChange::begin(&self.connection.copies, &command));
-            let reply = self.apply(slot, command).await?;
-            if let Some(change) = &mut change {
-                change.add_reply(&reply);
+            let ClusterConnection { leases, copies, .. } = &*self.connection;
+            if !leases.are_enabled() {
+                return Ok(self.apply(slot, command, self.hints).await?.reply);
+            }
+            let mut change = OwnChange::begin(copies, &command);
+            let hints = ChangeHints { wants_directories: change.wants_directories(&command), ..self.hints };
+            let fetched = hints.wants_directories.then(|| Fetched { since: leases.now(), at: Instant::now() });
+            let ReplyWithDirectories { reply, directories } = self.apply(slot, command, hints).await?;
+            change.add_reply(&reply);
+            if let Some(fetched) = fetched {
+                change.keep_directories(&directories, fetched);
             }
             Ok(reply)
         })
@@ -142,14 +150,14 @@ impl Calls {
 
     /// Sends a change with retries. It keeps its op id once an attempt may have been applied. It is
     /// sent again in a new session only if it is repeatable or cannot have been applied.
-    async fn apply(&self, slot: SlotId, command: Command) -> Result<Reply, FsError> {
+    async fn apply(&self, slot: SlotId, command: Command, hints: ChangeHints) -> Result<ReplyWithDirectories, FsError> {
         if changes_snapshot(&command) {
             return Err(FsError::user(Errno::EROFS));
         }
         let begun = Instant::now();
         let mut deadline = self.connection.deadline();
         let envelope = Envelope { op: OpId { session: SessionId::LEADER, sequence: 0 }, acked: 0, command };
-        let mut message = self.message(ApplyChange { is_retry: false, envelope, hints: self.hints });
+        let mut message = self.message(ApplyChange { is_retry: false, envelope, hints });
         loop {
             let NextChange { session, op, acked } = self.next_change(slot, &mut deadline).await?;
             message.session = session.id;
@@ -177,7 +185,13 @@ impl Calls {
             }
             match answer {
                 Ok(Response::Reply(Reply::Refused(errno))) => return Err(FsError::user(errno)),
-                Ok(response) => return Reply::from_response(response),
+                Ok(Response::ReplyWithDirectories(answer)) => return Ok(answer),
+                Ok(response) => {
+                    return Ok(ReplyWithDirectories {
+                        reply: Reply::from_response(response)?,
+                        directories: Vec::new(),
+                    });
+                }
                 Err(CallFailure::Error(error)) => return Err(error),
                 Err(CallFailure::Cancelled(_)) => {
                     message.request.change_mut().expect("the message was made of a change").is_retry = false;

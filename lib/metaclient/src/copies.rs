@@ -104,6 +104,8 @@ struct KnownInode {
     place: Option<u64>,
     backoff: Backoff,
     used: Instant,
+    /// Its attributes were asked for since this client last changed a name in it.
+    is_attr_wanted: bool,
 }
 
 /// What keeps the attributes of an inode current.
@@ -195,6 +197,7 @@ impl CopyTable {
                 place: None,
                 backoff: Backoff::default(),
                 used: now,
+                is_attr_wanted: false,
             })
         })
     }

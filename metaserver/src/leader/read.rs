@@ -45,6 +45,20 @@ impl Leader {
         self.read_slot_in_turn(inode.slot(), is_locked, read, turn).await
     }
 
+    /// A directory's attributes, if they can be read at once. They have every change that this
+    /// leader has answered. There is no fence, so a client may use them only under a lease or a
+    /// delegation that is older than its change.
+    pub(crate) fn attr_after_change(&self, directory: InodeId) -> Option<Attr> {
+        let read = self.replica.read_confirmed(directory.slot(), |view, _, locks| {
+            if locks.is_inode_locked(directory) {
+                return Ok(None);
+            }
+            let (attr, fragments) = read::getattr_and_map(view, directory)?;
+            Ok(fragments.is_none().then_some(attr))
+        });
+        read.ok().flatten()
+    }
+
     /// Reads from a slot of this shard, and recalls each delegation that `read` reports.
     pub(super) async fn read_slot<T>(
         &self,

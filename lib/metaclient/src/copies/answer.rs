@@ -1,12 +1,14 @@
 //! Answers a query from current copies, or says which copy it lacks.
 
+use std::time::Instant;
+
 use pando_types::limits::DIR_ENTRIES_PER_PAGE_MAX;
 use pando_types::request::{
     Answer, CopyBody, DirectoryEntry, DirectoryPage, InodeRef, Located, Partial, Query, ReadDir, Response,
 };
 use pando_types::{Attr, Errno, FileKind, FileName, FsError, InodeId};
 
-use super::{CopyContext, CopyKey, CopyTable, Listing};
+use super::{CopyContext, CopyKey, CopyTable, Cover, Listing};
 
 /// Why the copies do not answer a query.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -28,7 +30,9 @@ impl CopyTable {
         key: CopyKey,
         query: &Query,
     ) -> Result<Result<Response, FsError>, Lack> {
-        self.inodes.get_mut(&key).ok_or(Lack::Server)?.used = context.now;
+        let known = self.inodes.get_mut(&key).ok_or(Lack::Server)?;
+        known.used = context.now;
+        known.is_attr_wanted |= matches!(query, Query::GetAttr(_));
         if key
             .snapshot
             .is_some_and(|generation| self.snapshots.get(&generation).is_none_or(|until| *until <= context.now))
@@ -49,6 +53,18 @@ impl CopyTable {
             Query::ListXattr(_) if is_plain() => Response::Xattrs(Vec::new()),
             _ => return Err(Lack::Server),
         }))
+    }
+
+    /// A directory's attributes, if a server has read them since this client last changed it.
+    /// Whether another client has changed it is left to the caller.
+    pub(crate) fn attr_since_own_change(&mut self, directory: InodeId, now: Instant) -> Option<Attr> {
+        let known = self.inodes.get_mut(&CopyKey::live(directory))?;
+        known.used = now;
+        known.is_attr_wanted = true;
+        match known.cover {
+            Cover::Own(_) if known.kind == FileKind::Directory => known.attr.clone(),
+            _ => None,
+        }
     }
 
     fn listing(&self, context: &CopyContext<'_>, key: CopyKey) -> Result<&Listing, Lack> {

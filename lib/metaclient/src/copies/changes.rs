@@ -7,10 +7,10 @@ use std::collections::HashMap;
 use pando_types::command::Touches;
 use pando_types::delegation::LocalChange;
 use pando_types::request::{CopyBody, InodeCopy};
-use pando_types::{Command, FileKind, InodeId, Reply};
+use pando_types::{Attr, Command, FileKind, InodeId, Reply};
 use parking_lot::Mutex;
 
-use super::{CopyKey, CopyTable};
+use super::{CopyKey, CopyTable, Cover, Fetched};
 
 /// Stands for every empty directory. A command that removes or replaces one has only its name.
 const EMPTY_DIRECTORIES: InodeId = InodeId(0);
@@ -33,6 +33,13 @@ pub(super) struct ChangeLog {
 impl ChangeLog {
     pub(super) fn is_running(&self, inode: InodeId) -> bool {
         self.running.contains_key(&inode)
+    }
+
+    /// Whether one running change, which began at `begun`, is all that has touched an inode since.
+    fn is_changed_once(&self, inode: InodeId, begun: ChangeMark) -> bool {
+        self.forgotten <= begun
+            && self.running.get(&inode) == Some(&1)
+            && self.ended.get(&inode).is_none_or(|ended| *ended <= begun)
     }
 
     /// Whether no change has touched a copy since its request was sent at `mark`.
@@ -75,12 +82,18 @@ impl CopyTable {
 pub(crate) struct OwnChange<'a> {
     table: &'a Mutex<CopyTable>,
     inodes: Vec<InodeId>,
+    begun: ChangeMark,
 }
 
 impl<'a> OwnChange<'a> {
+    fn of_inodes(table: &'a Mutex<CopyTable>, inodes: Vec<InodeId>) -> OwnChange<'a> {
+        let mut locked = table.lock();
+        inodes.iter().for_each(|inode| locked.begin_change(*inode));
+        OwnChange { table, inodes, begun: locked.change_mark() }
+    }
+
     pub(crate) fn begin(table: &'a Mutex<CopyTable>, command: &Command) -> OwnChange<'a> {
-        let mut change = OwnChange { table, inodes: Vec::new() };
-        change.add(changed_by(command));
+        let change = OwnChange::of_inodes(table, changed_by(command));
         // No filter begins while the change runs.
         table.lock().filters.note_command(command, &change.inodes);
         if let Command::DeleteSnapshot { .. } | Command::DeleteSnapshotAtHome { .. } = command {
@@ -90,10 +103,36 @@ impl<'a> OwnChange<'a> {
     }
 
     pub(crate) fn of_inode(table: &'a Mutex<CopyTable>, inode: InodeId) -> OwnChange<'a> {
-        let mut change = OwnChange { table, inodes: Vec::new() };
-        change.add(vec![inode]);
+        let change = OwnChange::of_inodes(table, vec![inode]);
         table.lock().filters.drop_filter(inode);
         change
+    }
+
+    /// Whether the attributes of a command's directories were read after their last change, and so
+    /// will probably be read after this one.
+    pub(crate) fn wants_directories(&self, command: &Command) -> bool {
+        let mut is_wanted = false;
+        for directory in command.parent_directories() {
+            if let Some(known) = self.table.lock().inodes.get_mut(&CopyKey::live(directory)) {
+                is_wanted |= std::mem::take(&mut known.is_attr_wanted);
+            }
+        }
+        is_wanted
+    }
+
+    /// Keeps attributes that came with the reply. `fetched` is from before the command was sent.
+    pub(crate) fn keep_directories(&self, directories: &[Attr], fetched: Fetched) {
+        let mut table = self.table.lock();
+        for attr in directories {
+            let key = CopyKey::live(attr.inode);
+            // An empty directory can be removed by a command that does not name its inode.
+            let is_kept = attr.size > 0 && self.inodes.contains(&attr.inode) && table.inodes.contains_key(&key);
+            if is_kept && table.changes.is_changed_once(attr.inode, self.begun) {
+                let known = table.set_attr(key, attr, fetched.at);
+                known.is_plain = false;
+                known.cover = Cover::Own(fetched);
+            }
+        }
     }
 
     /// Adds the inodes that the command has found under its names.
@@ -134,7 +173,7 @@ fn changed_by(command: &Command) -> Vec<InodeId> {
         Touches::Nothing | Touches::Wanted(_) => Vec::new(),
         Touches::Directory(inode) | Touches::Inode(inode) => vec![inode],
         Touches::DirectoryAndInode(directory, inode) => vec![directory, inode],
-        Touches::Subdirectory { parent, source, .. } => [parent, EMPTY_DIRECTORIES].into_iter().chain(source).collect(),
+        Touches::Subdirectory { parent, source, .. } => [EMPTY_DIRECTORIES, parent].into_iter().chain(source).collect(),
         Touches::Committed(files) => files.iter().map(|file| file.inode).collect(),
         Touches::Delivered(delivery) => delivery.changes.iter().flat_map(|one| changed_locally(&one.change)).collect(),
     };
@@ -156,3 +195,7 @@ fn changed_locally(change: &LocalChange) -> Vec<InodeId> {
         }
     }
 }
+
+#[cfg(test)]
+#[path = "changes_test.rs"]
+mod tests;

@@ -10,7 +10,7 @@ use pando_types::limits::DIR_ENTRIES_PER_PAGE_MAX;
 use pando_types::request::{
     Answer, Content, InodeRead, Lookup, Partial, Query, ReadContent, ReadCopies, ReadDir, Response, WantedCopy,
 };
-use pando_types::{Errno, ErrorKind, FeatureLevel, FsError, InodeId};
+use pando_types::{Attr, Errno, ErrorKind, FeatureLevel, FsError, InodeId};
 
 use super::Meta;
 use crate::copies::answer::Lack;
@@ -41,6 +41,13 @@ impl Meta {
     #[doc(hidden)]
     pub fn has_copy(&self, directory: InodeId) -> bool {
         self.copy_key(directory).is_some_and(|key| self.with_copies(|table, context| table.has_listing(context, key)))
+    }
+
+    /// A directory's attributes, if a server has read them since this client last changed it. They
+    /// are current if no other client can have changed it since, as under a delegation.
+    #[doc(hidden)]
+    pub fn attr_since_own_change(&self, directory: InodeId) -> Option<Attr> {
+        self.connection().copies.lock().attr_since_own_change(directory, Instant::now())
     }
 
     /// Drops all copies and takes no more while the host's memory is short.

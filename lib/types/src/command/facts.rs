@@ -118,6 +118,20 @@ pub(super) enum Bulk<'a> {
 }
 
 impl Command {
+    /// The directories of a command that adds, removes or moves one name.
+    pub fn parent_directories(&self) -> impl Iterator<Item = InodeId> + use<> {
+        let (first, second) = match self {
+            Command::Create(new) => (Some(new.parent), None),
+            Command::Link { parent, .. } | Command::Unlink { parent, .. } | Command::Rmdir { parent, .. } => {
+                (Some(*parent), None)
+            }
+            Command::Rename(rename) if rename.parent == rename.new_parent => (Some(rename.parent), None),
+            Command::Rename(rename) => (Some(rename.parent), Some(rename.new_parent)),
+            _ => (None, None),
+        };
+        first.into_iter().chain(second)
+    }
+
     /// The table. A row starts from `bookkeeping`, `change`, `names_in` or `attributes_of`.
     pub fn facts(&self) -> CommandFacts<'_> {
         use {Command::*, SentBy::*, Touches::Nothing};

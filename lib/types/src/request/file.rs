@@ -8,6 +8,7 @@ use super::node_poll::{NodeRecalls, PollNode, SumTotals};
 use super::scan::{AppliedIndex, InodeSum, NameRow, ReadApplied, ScanNames, ScanPage, SumInodes};
 use super::writers::{CheckUnchanged, PinSegments, ReturnWrites, ShareFile, SharedFile, WriteRecall};
 use super::{FoundFiles, ListDamaged, ListKeptSettings, ListProjects, ReadProjects, RestoreSettings};
+use crate::attr::Attr;
 use crate::cache_group::{MemberChanges, PollCacheGroup};
 use crate::codec::Since;
 use crate::command::{Envelope, Reply};
@@ -90,6 +91,17 @@ pub struct ChangeHints {
     pub waits_for_lock: bool,
     /// The client would like to grant further shared locks itself.
     pub shares_locks: bool,
+    /// The client will need the attributes of the changed directories, and accepts
+    /// [`ReplyWithDirectories`] as the answer.
+    pub wants_directories: bool,
+}
+
+/// The reply to a change of names, with attributes that were read after it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplyWithDirectories {
+    pub reply: Reply,
+    /// Some of [`crate::Command::parent_directories`].
+    pub directories: Vec<Attr>,
 }
 
 /// Opens a session at shard 0.

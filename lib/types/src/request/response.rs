@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::access::{SessionReport, TenantSessions};
 use super::cluster::{Collected, FsckReport, StoreCheck};
-use super::file::{ChangesPage, Recalled};
+use super::file::{ChangesPage, Recalled, ReplyWithDirectories};
 use super::peer::{Joined, NodeClocks};
 use super::read::{Content, DirectoryPage, InodeRef, Located, Partial};
 use crate::attr::{Attr, Timestamp};
@@ -148,6 +148,7 @@ responses! {
     AuditedSegments(super::AuditedSegments),
     NextExtents(Option<super::AuditExtents>),
     SharedFile(super::SharedFile),
+    ReplyWithDirectories(ReplyWithDirectories),
 }
 
 impl Answer for () {
