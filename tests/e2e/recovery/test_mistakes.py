@@ -23,7 +23,7 @@ def test_point_from_before_a_move_is_restored_onto_the_present_store():
         moved = shutil.copytree(cluster.objects, cluster.folder / "moved")
         cluster.program.run("cluster", "move-store", f"file://{moved}", cluster.address)
         cluster.make_point()
-        cluster.stop()
+        cluster.servers.pop(1).stop()
         shutil.rmtree(cluster.objects)
         cluster.url = f"file://{moved}"
         assert cluster.restore("--at", point, url=f"file://{backups}")["lost_files"] == []
@@ -44,6 +44,7 @@ def test_clusters_with_one_token_and_one_backup_store_are_told_apart():
             cluster.data(1).mkdir()
             (cluster.data(1) / "TOKEN").write_text("0123456789abcdef" * 2)
             cluster.start_node(1, "--backup-store", url)
+            cluster.token.chmod(0o600)
             cluster.make_point()
             ids.append(cluster.ask("status")["cluster"])
         for cluster, own in zip((one, two), ids, strict=True):
