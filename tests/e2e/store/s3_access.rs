@@ -95,7 +95,7 @@ fn invalid_proxy_is_named_and_not_bypassed() {
     let server = S3Server::start();
     let mut options = options(&server);
     options.envs.push(("HTTP_PROXY".into(), "htp://user:secret@127.0.0.1:1".into()));
-    options.envs.push(("NO_PROXY".into(), String::new()));
+    options.envs.extend(["NO_PROXY", "AWS_PROXY_URL"].map(|name| (name.into(), String::new())));
     let pando = Pando::prepare(options);
     let message = assert_one_line_error(&run(pando.command(), DEADLINE), 1);
     assert!(message.contains("HTTP_PROXY cannot be used") && !message.contains("secret"), "{message}");

@@ -82,6 +82,9 @@ pub(super) fn classify_transport(error: &(dyn StdError + 'static), store: &str) 
         return RequestFailure::Other(bad_setting.clone());
     }
     let why = root_cause(error);
+    if why.contains("proxy authorization required") {
+        return refused_by_proxy(store);
+    }
     if why.contains("invalid peer certificate") {
         let advice = "name its CA in AWS_CA_BUNDLE or SSL_CERT_FILE, and check its host name and this machine's clock";
         return unsuitable(store, format!("has a certificate that is not trusted ({why})"), advice);
@@ -141,10 +144,7 @@ fn classify_status(status: u16, code: Option<&str>, store: &str) -> RequestFailu
             let advice = "switch Requester Pays off for this bucket";
             return unsuitable(store, format!("wants a project to bill ({why})"), advice);
         }
-        (407, _) => {
-            let advice = "correct the user and the password in the proxy's URL";
-            return unsuitable(store, format!("is behind a proxy that refuses the request ({why})"), advice);
-        }
+        (407, _) => return refused_by_proxy(store),
         (429 | 503, _) | (_, "SlowDown") => SegmentError::Busy { store: owned, why },
         (403, _) | (_, "BlobImmutableDueToPolicy" | "BlobImmutableDueToLegalHold" | "ContainerDisabled") => {
             SegmentError::Forbidden { store: owned, why }
@@ -189,6 +189,12 @@ pub(super) fn root_cause(error: &(dyn StdError + 'static)) -> String {
 
 fn describe(status: u16, code: Option<&str>) -> String {
     code.map_or_else(|| format!("status {status}"), |code| format!("{code}, status {status}"))
+}
+
+/// Like other refused credentials, this fails a start, but a running mount waits.
+fn refused_by_proxy(store: &str) -> RequestFailure {
+    let why = "its proxy refuses the user and the password in the proxy's URL".to_owned();
+    RequestFailure::Other(SegmentError::Credentials { store: store.to_owned(), why })
 }
 
 fn unsuitable(store: &str, why: String, advice: &'static str) -> RequestFailure {
@@ -257,7 +263,7 @@ mod tests {
             (400, Some("ExpiredToken"), "Credentials"),
             (403, Some("AccessDenied"), "Forbidden"),
             (301, None, "Region"),
-            (407, None, "Unsuitable"),
+            (407, None, "Credentials"),
             (503, Some("SlowDown"), "Busy+"),
             (500, None, "Failed+"),
             (429, None, "Busy+"),

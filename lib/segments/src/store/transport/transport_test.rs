@@ -13,7 +13,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 
 use super::*;
-use crate::store::classify::root_cause;
+use crate::store::classify::{classify_transport, root_cause};
+use crate::store::objects::RequestFailure;
 
 /// The base64 of "user:pass".
 const PROXY_LOGIN: &str = "proxy-authorization: basic dxnlcjpwyxnz";
@@ -70,6 +71,9 @@ async fn serve(
         }
         heads.lock().push(head.clone());
         if let Some(rest) = head.strip_prefix("connect ") {
+            if !head.contains(PROXY_LOGIN) {
+                return stream.write_all(b"HTTP/1.1 407 Proxy Authentication Required\r\n\r\n").await;
+            }
             let mut target = TcpStream::connect(rest.split(' ').next().unwrap()).await?;
             stream.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await?;
             stream.flush().await?;
@@ -196,6 +200,15 @@ async fn proxy_that_is_down_is_named_without_its_password() {
         assert!(failure.starts_with(&format!("through the proxy http://{address}/: ")), "{failure}");
         assert!(!failure.contains("secret"));
     }
+}
+
+#[tokio::test]
+async fn refused_tunnel_counts_as_refused_credentials() {
+    let proxy = Server::start(None, "").await;
+    let client = transport(Route::Http, &[("AWS_PROXY_URL", &proxy.address.to_string())]);
+    let request = Request::get(proxy.url("https")).body(HttpRequestBody::empty()).unwrap();
+    let failure = classify_transport(&client.call(request).await.unwrap_err(), "s3://bucket");
+    assert!(matches!(failure, RequestFailure::Other(SegmentError::Credentials { .. })));
 }
 
 #[tokio::test]
