@@ -70,10 +70,7 @@ impl BackupKeys {
         let change = self.changed().unwrap_or_else(|| harmless(&self.configured, &settings));
         settings.apply(&change);
         if settings.clone().apply(&self.configured) {
-            warn!(
-                ?settings,
-                "the cluster keeps its backup settings, not this node's; `pando cluster set` changes them"
-            );
+            warn!("the cluster keeps its backup settings, not this node's; `pando cluster set` shows and changes them");
         }
         match change {
             change if change == BackupChange::default() => Ok(()),
@@ -97,12 +94,13 @@ fn without(keys: &BackupChange, last: &BackupChange) -> BackupChange {
 }
 
 /// For a node that is new, restored or just upgraded. Its keys may be older than the cluster's
-/// settings, so they replace only defaults, and shorten no keep time.
+/// settings, so they replace only defaults, and shorten no keep time. They never change the store,
+/// which would give up its restore points.
 fn harmless(keys: &BackupChange, settings: &BackupSettings) -> BackupChange {
     let is_longer = |keep: &BackupKeep| settings.keep == BackupKeep::Default && keep.time() >= settings.keep.time();
     BackupChange {
         keep: keys.keep.filter(is_longer),
-        store: keys.store.clone().filter(|_| settings.store.is_none()),
+        store: None,
         scrub_rate: keys.scrub_rate.filter(|_| settings.scrub_rate == 0),
     }
 }

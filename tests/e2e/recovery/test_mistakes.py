@@ -153,3 +153,12 @@ def test_old_configuration_does_not_undo_a_newer_setting():
             wait_until("a warning", lambda output=output: "keeps its backup settings" in output())
         assert keep_seconds() == 7200
         assert point in cluster.points()
+
+
+def test_joining_node_does_not_move_the_backup():
+    with harness.folder() as backups, disaster.cluster() as cluster:
+        point = cluster.make_point()
+        cluster.start_node(2, f"--backup-store=file://{backups}")
+        wait_until("a warning", lambda: "keeps its backup settings" in cluster.servers[2].output())
+        assert cluster.ask("cluster set")["backup_store"] is None
+        assert point in cluster.points()
