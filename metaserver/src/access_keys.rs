@@ -55,7 +55,10 @@ pub(crate) async fn create(node: &LocalNode, holder: KeyHolder) -> Result<Box<Ac
 }
 
 pub(crate) async fn revoke(node: &LocalNode, id: AccessKeyId) -> Result<(), FsError> {
-    set(node, id, None).await
+    set(node, id, None).await?;
+    // A restore must not bring the key back.
+    node.backup.hurry();
+    Ok(())
 }
 
 async fn set(node: &LocalNode, id: AccessKeyId, key: Option<Box<AccessKey>>) -> Result<(), FsError> {

@@ -54,6 +54,8 @@ struct Coordinator<'a> {
     chains: Chains,
     /// They arrived before the point that is being made began.
     waiting: Vec<PointRequest>,
+    /// A change from before that point began should not wait for the interval.
+    is_urgent: bool,
     /// The points that `pando gc` has cost.
     collected: u64,
     /// The object store may have a backup from before `backup_store` was set.
@@ -102,6 +104,7 @@ impl<'a> Coordinator<'a> {
             catalog: None,
             chains: Chains::new(),
             waiting: Vec::new(),
+            is_urgent: false,
             collected: 0,
             may_have_former: true,
             staging: StagingSessions::default(),
@@ -113,6 +116,7 @@ impl<'a> Coordinator<'a> {
         self.root.fence().await?;
         let settings = self.node.cluster.map()?.backup.clone();
         self.waiting.append(&mut self.node.backup.state.lock().requests);
+        self.is_urgent |= std::mem::take(&mut self.node.backup.state.lock().is_point_urgent);
         self.waiting.retain(|request| !request.answer.is_closed());
         if settings.keep == BackupKeep::Off {
             return self.switch_off(&settings).await.map(|()| false);
@@ -131,7 +135,7 @@ impl<'a> Coordinator<'a> {
         let loses_newest = newest.is_some_and(|newest| newest < wanted_release || needs_space);
         let made = match listed {
             Err(error) => Some(Err(error)),
-            Ok(()) if (is_behind && self.is_due()) || loses_newest || !self.waiting.is_empty() => {
+            Ok(()) if (is_behind && (self.is_urgent || self.is_due())) || loses_newest || !self.waiting.is_empty() => {
                 Some(in_time(self.make_requested_point()).await)
             }
             Ok(()) => None,
@@ -139,6 +143,7 @@ impl<'a> Coordinator<'a> {
         let is_unfinished = matches!(made, Some(Ok(None)));
         let made = made.and_then(Result::transpose);
         made.iter().for_each(|made| self.record(made));
+        self.is_urgent &= is_behind && !matches!(made, Some(Ok(_)));
         // `pando gc` takes bytes of the last point only if the store has no room for another.
         let is_refused = matches!(&made, Some(Err(error)) if error.errno != Errno::ENOSPC);
         let keeps_newest = is_refused || (is_unfinished && loses_newest);

@@ -39,6 +39,8 @@ pub(crate) struct BackupState {
     refused_at: Option<Instant>,
     pub pinned_until: Option<Instant>,
     pub requests: Vec<PointRequest>,
+    /// A change should be in a point before the next one is due.
+    pub is_point_urgent: bool,
 }
 
 /// Somebody waits for a restore point.
@@ -50,6 +52,12 @@ pub(crate) struct PointRequest {
 impl BackupMemory {
     pub fn new(interval: Duration) -> BackupMemory {
         BackupMemory { interval, state: Mutex::default(), wake: Notify::new() }
+    }
+
+    /// Has the next restore point made at once, without waiting for it.
+    pub fn hurry(&self) {
+        self.state.lock().is_point_urgent = true;
+        self.wake.notify_one();
     }
 
     /// A sentence if the backup stalls.

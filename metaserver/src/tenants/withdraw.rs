@@ -72,6 +72,8 @@ pub(crate) async fn set_revoked(node: &LocalNode, caller: &Caller, request: SetR
         Ok(())
     })
     .await?;
+    // A restore must not bring the certificate back.
+    node.backup.hurry();
     info!(%certificate, is_revoked, "changed the list of revoked certificates");
     Ok(())
 }

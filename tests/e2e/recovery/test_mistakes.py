@@ -162,3 +162,13 @@ def test_joining_node_does_not_move_the_backup():
         wait_until("a warning", lambda: "keeps its backup settings" in cluster.servers[2].output())
         assert cluster.ask("cluster set")["backup_store"] is None
         assert point in cluster.points()
+
+
+def test_revocation_starts_a_restore_point():
+    with disaster.cluster() as cluster:
+        key = cluster.ask("s3 key create")["access_key"]
+        for revocation in (f"s3 key revoke {key}", f"cert revoke {'ab' * 16}"):
+            point = cluster.make_point()
+            cluster.ask(revocation)
+            # The next point is due only after a minute.
+            wait_until("a new point", lambda point=point: cluster.points()[-1] != point, seconds=30)
