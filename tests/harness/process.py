@@ -221,6 +221,8 @@ class Mount(Process):
         wait_until("the next worker", serves)
 
     def kill(self) -> None:
+        # A killed worker can be stuck in a notification. Only -f then ends the waiting calls.
+        flags = "-ncilf" if self._child else "-ncil"
         super().kill()
         # This fails if the process has not mounted yet, or has unmounted.
-        subprocess.run(["umount", "-ncil", self.point], capture_output=True, check=False)
+        subprocess.run(["umount", flags, self.point], capture_output=True, check=False)
