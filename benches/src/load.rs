@@ -41,10 +41,15 @@ impl Inputs {
     }
 }
 
-/// Writes the previous measurement's dirty pages to disk.
-pub fn settle() {
+/// Writes all dirty pages of the machine to disk.
+pub fn sync_disks() {
     // SAFETY: sync has no arguments.
     unsafe { libc::sync() };
+}
+
+/// Writes the previous measurement's dirty pages to disk.
+pub fn settle() {
+    sync_disks();
     thread::sleep(Duration::from_millis(100));
 }
 

@@ -14,6 +14,7 @@ use anyhow::{Context, Result, bail, ensure};
 use pando_tests::pando::{self, Pando};
 use pando_tests::{spawn, sys, tools};
 
+use crate::load::sync_disks;
 use crate::options::{ASYNC_CLOSE, ASYNC_NAMES, JUICEFS, LOCAL, MEMORY, MEMORY_FLUSH, Options, PANDO};
 pub use mounts::ServedMount;
 
@@ -90,8 +91,7 @@ fn drop_page_cache() -> Result<()> {
 }
 
 fn drop_caches(kinds: &str) -> Result<()> {
-    // SAFETY: sync has no arguments.
-    unsafe { libc::sync() };
+    sync_disks();
     fs::write("/proc/sys/vm/drop_caches", kinds).context("cold figures need root (to write /proc/sys/vm/drop_caches)")
 }
 
@@ -155,7 +155,7 @@ impl Target for Running {
 }
 
 /// JuiceFS: metadata in a Redis of its own that syncs its log before each answer, data in a folder
-/// of the same disk.
+/// of the same disk. It does not sync the files in that folder.
 struct JuiceFs {
     program: PathBuf,
     root: PathBuf,

@@ -27,7 +27,7 @@ enum Reference {
 
 use Reference::*;
 
-const BOUNDS: [(&str, &str, Reference); 27] = [
+const BOUNDS: [(&str, &str, Reference); 28] = [
     (CREATE[0], PANDO, Times(0.8, MEMORY)),
     (CREATE[1], PANDO, Times(0.6, MEMORY)),
     (UNLINK[0], PANDO, Fsyncs(1.5)),
@@ -52,6 +52,7 @@ const BOUNDS: [(&str, &str, Reference); 27] = [
     // Four times the rates of version 0.1.0 on two cores.
     (FIRST[0], PANDO, Rate(4.0 * 4799.0)),
     (FIRST[1], PANDO, Rate(4.0 * 2828.0)),
+    (DURABLE_STREAM, PANDO, TimesBest(1.2)),
     (STREAM[0], PANDO, TimesBest(1.0)),
     (STREAM[1], PANDO, TimesBest(1.5)),
     (STREAM[2], PANDO, TimesBest(1.0)),

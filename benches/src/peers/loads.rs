@@ -12,7 +12,7 @@ use pando_tests::bytes::{Random, seeded};
 use pando_tests::pando::binary;
 use pando_tests::tree::make_small_files;
 
-use crate::load::{Figure, create, in_threads, path, program, sync_directories};
+use crate::load::{Figure, create, in_threads, path, program, sync_directories, sync_disks};
 use crate::machine;
 use crate::targets::Target;
 
@@ -29,6 +29,7 @@ pub const FSYNC: [&str; 2] = ["create + write 4 KiB + fsync, 1 task", "create + 
 pub const LISTING: [&str; 2] = ["ls -l of 5,000 files, new client", "ls -l of 5,000 files, again"];
 pub const FIRST: [&str; 2] = ["first stat, new client", "first open + read, new client"];
 pub const STREAM: [&str; 3] = ["write 1 GiB with fsync", "read it, cold", "read it, warm"];
+pub const DURABLE_STREAM: &str = "write 1 GiB, until it is on the disk";
 pub const RANDOM: &str = "random 4 KiB O_DIRECT reads, 16 tasks";
 pub const RANDOM_CACHED: &str = "the same from --local-cache";
 
@@ -193,6 +194,10 @@ impl Workload {
             self.block.chunks_exact(1 << 20).cycle().take(mib).try_for_each(|block| file.write_all(block))?;
             Ok(file.sync_all()?)
         })?;
+        // JuiceFS answers the fsync while its objects are still in the page cache.
+        let syncing = Instant::now();
+        sync_disks();
+        let durable_rate = mib as f64 / (writing + syncing.elapsed().as_secs_f64());
         let read = || {
             let (mut file, mut buffer) = (File::open(&name)?, vec![0; 1 << 20]);
             Ok((0..mib).try_for_each(|_| file.read_exact(&mut buffer))?)
@@ -200,7 +205,9 @@ impl Workload {
         target.make_cold()?;
         let rates = [writing, seconds(read)?, seconds(read)?].map(|time| mib as f64 / time);
         target.restart_client()?;
-        let mut all = [figures(STREAM, "MiB/s", rates), figures([RANDOM], "1/s", [self.random_reads(&name)?])].concat();
+        let mut all = figures([DURABLE_STREAM], "MiB/s", [durable_rate]);
+        all.extend(figures(STREAM, "MiB/s", rates));
+        all.extend(figures([RANDOM], "1/s", [self.random_reads(&name)?]));
         target.with_local_cache(&mut |mount| {
             program(path(&binary()), &["warm", path(&mount.join("stream"))])?;
             all.push((RANDOM_CACHED.into(), "1/s", self.random_reads(&mount.join("stream"))?));
