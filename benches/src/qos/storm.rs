@@ -34,8 +34,9 @@ pub const TOGETHER: &str = "two storms, against one alone";
 const QUIET_INTERVAL: Duration = Duration::from_millis(10);
 const QUIET_PREFIX: &str = "quiet-";
 const STORM_CALLERS: usize = 64;
-/// Weights divide only work that waits, so each storm has more callers than the server starts.
-const WEIGHTED_CALLERS: usize = 256;
+/// Weights divide only work that waits, so each storm has more callers than the server starts. A
+/// fast server starts about 250.
+const WEIGHTED_CALLERS: usize = 512;
 /// Two tenants and one take turns this often, so that a slow moment affects only one round.
 const WEIGHTED_ROUNDS: u32 = 25;
 /// A round takes this part of the time of a measurement.
