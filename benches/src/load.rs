@@ -14,6 +14,7 @@ use pando_tests::bytes::seeded;
 use pando_tests::pando::{run as run_program, text};
 use pando_tests::tree::make_small_files;
 
+use crate::machine::sync_disks;
 use crate::options::Phase;
 use crate::targets::Target;
 
@@ -39,12 +40,6 @@ impl Inputs {
         fs::remove_dir_all(tree)?;
         Ok(Inputs { archive, files, block: seeded(1, 64 << 20), scale })
     }
-}
-
-/// Writes all dirty pages of the machine to disk.
-pub fn sync_disks() {
-    // SAFETY: sync has no arguments.
-    unsafe { libc::sync() };
 }
 
 /// Writes the previous measurement's dirty pages to disk.

@@ -54,6 +54,12 @@ fn file_system(path: &Path) -> String {
     above.max_by_key(|(point, _)| point.len()).map(|(_, kind)| kind).unwrap_or_default()
 }
 
+/// Writes all dirty pages of the machine to disk.
+pub fn sync_disks() {
+    // SAFETY: sync has no arguments.
+    unsafe { libc::sync() };
+}
+
 /// Median microseconds of an append of 4 KiB with fdatasync.
 pub fn fsync_us(disk: &Path) -> Result<u64> {
     let path = disk.join("fsync-probe");

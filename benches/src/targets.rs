@@ -14,7 +14,7 @@ use anyhow::{Context, Result, bail, ensure};
 use pando_tests::pando::{self, Pando};
 use pando_tests::{spawn, sys, tools};
 
-use crate::load::sync_disks;
+use crate::machine::sync_disks;
 use crate::options::{ASYNC_CLOSE, ASYNC_NAMES, JUICEFS, LOCAL, MEMORY, MEMORY_FLUSH, Options, PANDO};
 pub use mounts::ServedMount;
 

@@ -12,7 +12,7 @@ use pando_tests::bytes::{Random, seeded};
 use pando_tests::pando::binary;
 use pando_tests::tree::make_small_files;
 
-use crate::load::{Figure, create, in_threads, path, program, sync_directories, sync_disks};
+use crate::load::{Figure, create, in_threads, path, program, sync_directories};
 use crate::machine;
 use crate::targets::Target;
 
@@ -196,7 +196,7 @@ impl Workload {
         })?;
         // JuiceFS answers the fsync while its objects are still in the page cache.
         let syncing = Instant::now();
-        sync_disks();
+        machine::sync_disks();
         let durable_rate = mib as f64 / (writing + syncing.elapsed().as_secs_f64());
         let read = || {
             let (mut file, mut buffer) = (File::open(&name)?, vec![0; 1 << 20]);
