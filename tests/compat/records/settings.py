@@ -21,8 +21,10 @@ def read(deployment: Deployment, verbs: Iterable[str] = VERBS) -> Facts:
     return answers
 
 
-def _is_temporary(directory: str) -> bool:
+def _is_temporary(directory: str | None) -> bool:
     """The check of the volumes compares their quotas, and then deletes them."""
+    if directory is None:
+        return True
     return is_moved_tree(directory) or directory.startswith(f"/{volumes.DIRECTORY}/")
 
 

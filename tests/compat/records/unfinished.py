@@ -93,9 +93,9 @@ def check_finished(records: RecordSet) -> None:
         require(file.read_bytes() == content.pattern("file", FILE_BYTES), f"{file} has changed")
 
     def attempt() -> None:
-        quotas = {
-            each["directory"]: each for each in records.deployment.ask("quota list")["quotas"]
-        }
+        listed = records.deployment.ask("quota list")["quotas"]
+        # For a moment, the quota of a deleted volume is listed without its directory.
+        quotas = {each["directory"]: each for each in listed if each["directory"] is not None}
         moving = [name for name in quotas if is_moved_tree(name) and records.label in name]
         expect(not moving, f"{moving} is still being moved")
         for purpose, held in names.items():
