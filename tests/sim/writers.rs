@@ -413,6 +413,8 @@ fn mount_that_was_cut_off_keeps_its_uploads_and_its_unlinked_files() {
 #[test]
 fn files_lose_no_write_in_crashes_of_their_mounts() {
     run_seeds("writers/crashed_files", 4);
+    // A crash comes between the reclaim of a lock and its answer.
+    Run { scenario: "writers/crashed_files".into(), seed: 105 }.run_in_child();
 }
 
 #[test]

@@ -113,6 +113,30 @@ fn blanket_locks_block_a_writer_until_their_real_locks_are_handed_back() {
 }
 
 #[test]
+fn reclaim_can_be_repeated_but_a_new_lock_does_not_count_as_one() {
+    let mut world = World::new();
+    let lock = range(1, 0, 9, true);
+    let [reclaimed, locked_anew] = ["a", "b"].map(|name| world.file(ROOT, name));
+    take(&mut world, reclaimed, lock);
+    take(&mut world, locked_anew, lock);
+    let (first, second) = as_other(&mut world);
+    world.lead(Command::ExpireSession { session: first });
+    let home = |session| Reply::Lock(LockReply::Home { session, locks: None });
+    for _ in 0..2 {
+        assert_eq!(change(&mut world, reclaimed, LockChange::Reclaim(first)), home(second));
+    }
+    take(&mut world, locked_anew, lock);
+    assert_eq!(change(&mut world, locked_anew, LockChange::Reclaim(first)), Reply::Refused(Errno::ESTALE));
+
+    let (_, third) = as_other(&mut world);
+    assert_eq!(change(&mut world, reclaimed, LockChange::Reclaim(first)), home(third));
+    // A late request of the second session takes nothing back.
+    world.session = second;
+    assert_eq!(change(&mut world, reclaimed, LockChange::Reclaim(first)), Reply::Refused(Errno::ESTALE));
+    world.fsck();
+}
+
+#[test]
 fn locks_of_an_expired_session_are_reclaimed_only_if_nobody_has_locked_since() {
     let mut world = World::new();
     let lock = range(1, 0, 9, true);

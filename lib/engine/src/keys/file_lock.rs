@@ -3,15 +3,18 @@
 //! Key: inode. Value: version, home u64. If home is 0, the locks follow: session, owner, first
 //! byte, last byte u64, pid u32, bits u8 (1: exclusive, 2: flock). A file without a record has no
 //! locks. Ending a session changes no record: readers ignore the locks of ended sessions.
+//!
+//! Only a reclaim writes version 2: home u64, earlier session u64.
 
 use pando_types::file_lock::{Flavour, Lock, LockTable, Owner};
-use pando_types::{Format, FormatVersion, InodeId, SessionId};
+use pando_types::{FeatureLevel, Format, FormatVersion, InodeId, SessionId};
 
 use super::layout::Fields;
 use super::{KeyKind, of_inode};
 use crate::error::Corrupt;
 
-const VERSION: &FormatVersion = Format::FileLock.only();
+const VERSION: &FormatVersion = Format::FileLock.at(FeatureLevel::FIRST);
+const RECLAIMED_VERSION: &FormatVersion = Format::FileLock.at(FeatureLevel::RECLAIMED_LOCKS);
 
 const EXCLUSIVE: u8 = 1;
 const FLOCK: u8 = 2;
@@ -24,8 +27,40 @@ pub enum FileLocks {
     Shared(LockTable),
 }
 
+/// A home that has taken the locks of its client's earlier session. It reads as
+/// [`FileLocks::Home`], and lets the shard recognize a repeated reclaim.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ReclaimedLocks {
+    pub home: SessionId,
+    pub earlier: SessionId,
+}
+
 pub fn key(inode: InodeId) -> Vec<u8> {
     of_inode(KeyKind::FileLock, inode, 0)
+}
+
+impl ReclaimedLocks {
+    pub fn encode(&self) -> Vec<u8> {
+        let mut value = vec![RECLAIMED_VERSION.number];
+        value.extend_from_slice(&self.home.0.to_le_bytes());
+        value.extend_from_slice(&self.earlier.0.to_le_bytes());
+        value
+    }
+
+    /// `None` if another change has written the record.
+    pub fn decode(bytes: &[u8]) -> Result<Option<ReclaimedLocks>, Corrupt> {
+        let mut fields = Fields::value(Format::FileLock, bytes)?;
+        if bytes[0] != RECLAIMED_VERSION.number {
+            return Ok(None);
+        }
+        let home = SessionId(fields.u64()?);
+        let earlier = SessionId(fields.u64()?);
+        fields.end()?;
+        if home == SessionId::LEADER {
+            return Err(Corrupt("file lock record has no home".into()));
+        }
+        Ok(Some(ReclaimedLocks { home, earlier }))
+    }
 }
 
 impl FileLocks {
@@ -70,6 +105,9 @@ impl FileLocks {
     }
 
     pub fn decode(bytes: &[u8]) -> Result<FileLocks, Corrupt> {
+        if let Some(reclaimed) = ReclaimedLocks::decode(bytes)? {
+            return Ok(FileLocks::Home(reclaimed.home));
+        }
         let mut fields = Fields::value(Format::FileLock, bytes)?;
         let home = SessionId(fields.u64()?);
         if home != SessionId::LEADER {

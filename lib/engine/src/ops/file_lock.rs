@@ -12,7 +12,7 @@ use pando_types::{Errno, FeatureLevel, FileKind, InodeId, Reply, SessionId};
 
 use super::OpError;
 use crate::error::EngineError;
-use crate::keys::file_lock::{self, FileLocks};
+use crate::keys::file_lock::{self, FileLocks, ReclaimedLocks};
 use crate::kv::View;
 use crate::txn::Txn;
 
@@ -69,6 +69,8 @@ pub(super) fn change<V: View>(
 
 /// Every change of a record drops the ended sessions from it. So one that still names `earlier`
 /// proves that no other client has had a lock since.
+///
+/// A client repeats a reclaim whose answer it has lost, perhaps in a still newer session.
 fn reclaim<V: View>(
     txn: &mut Txn<'_, V>,
     id: InodeId,
@@ -80,10 +82,13 @@ fn reclaim<V: View>(
         FileLocks::Home(home) => home == earlier,
         FileLocks::Shared(table) => table.belongs_to(earlier),
     };
-    if !is_untouched || TenantId::of(earlier) != TenantId::of(session) || !super::session::may_return(txn, earlier)? {
+    let is_repeated =
+        ReclaimedLocks::decode(&value)?.is_some_and(|last| last.earlier == earlier && last.home <= session);
+    let is_own = (is_untouched || is_repeated) && TenantId::of(earlier) == TenantId::of(session);
+    if !is_own || !super::session::may_return(txn, earlier)? {
         return Err(Errno::ESTALE.into());
     }
-    txn.put(file_lock::key(id), FileLocks::Home(session).encode());
+    txn.put(file_lock::key(id), ReclaimedLocks { home: session, earlier }.encode());
     Ok(Reply::Lock(LockReply::Home { session, locks: None }))
 }
 

@@ -139,6 +139,7 @@ formats! {
     FileLock "file lock record" {
         1, level 1, since (0, 1, 0), ALWAYS, b"\x01\0\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0\x06\0\
             \0\0\0\0\0\0\x07\0\0\0\0\0\0\0\x09\0\0\0\0";
+        2, level 4, since (0, 4, 0), ALWAYS, b"\x02\x05\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0";
     }
     ShardState "shard state record" {
         1, level 1, since (0, 1, 0), ALWAYS, b"\x01\x01\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x04\
