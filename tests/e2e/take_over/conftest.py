@@ -26,9 +26,14 @@ def other(up):
 @pytest.fixture
 def start(up, other):
     with ExitStack() as stack:
-        yield lambda *flags, env=None: stack.enter_context(
-            up.mount_service(*flags, below=f"/{other.name}", env=env)
-        )
+
+        def start_mount(*flags, env=None):
+            mount = stack.enter_context(up.mount_service(*flags, below=f"/{other.name}", env=env))
+            # pytest shows the log if the test has failed.
+            stack.callback(lambda: print(mount.output()))
+            return mount
+
+        yield start_mount
 
 
 @pytest.fixture
