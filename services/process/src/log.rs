@@ -21,7 +21,7 @@ pub const PROCESS: &str = "pando::process";
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const STARTING_FILTER: &str = "error,pando::mounting::target=warn,pando_client::group::config=warn,\
     pando_metaserver::server::token_file=warn,pando_metaserver::server::reserve=warn,\
-    pando_metaserver::server::founder=warn";
+    pando_metaserver::server::founder=warn,pando_metaserver::server::backup_keys=warn";
 /// Warnings of Pando's crates (a target is a prefix), and errors of libraries.
 const SERVING_FILTER: &str = "error,pando=warn,pando::process=info";
 
