@@ -52,12 +52,12 @@ pub use meta::clone::{CloneProgress, Others};
 pub use meta::diff::{Change, Detail, Difference};
 pub use meta::{Meta, Renamed, Unlinked};
 pub use pando_metaclient::snapshot_inodes::is_snapshot_inode;
+#[doc(hidden)]
+pub use pando_metaclient::{BootInstant, change_record, mount_state, time_scale};
 pub use pando_metaclient::{
     CertificateHolder, CertificateInfo, Local, Pool, Role, Tls, TlsError, TlsFiles, expiry_warning,
 };
 pub use pando_metaclient::{Moment, RetryPolicy, SnapshotAncestor, meta, report};
-#[doc(hidden)]
-pub use pando_metaclient::{change_record, mount_state, time_scale};
 #[doc(hidden)]
 pub use pando_segments::{Environment, ForeignBuckets, ForeignStore, ListedObject, ObjectPage, SegmentError};
 pub use pando_types::ErrorKind;

@@ -88,6 +88,7 @@ pub enum StateKind {
     Servers = 32,
     UncommittedPart = 33,
     PageBase = 34,
+    FirstRepeat = 35,
 }
 
 /// The content of the records of one kind.

@@ -45,8 +45,10 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// other programs need the rest.
 pub(crate) const LIMITED_READ_AHEADS_MAX: usize = 32;
 
-/// A request that was open at the end of this many processes may be what ends them, and gets EIO.
-pub(crate) const REPEATS_MAX: u32 = 5;
+/// A repeated request that stays open through this many crashes may be their cause.
+pub(crate) const CRASH_LOOP_CRASHES_MIN: u64 = 5;
+/// It may also be merely slow, so it gets EIO only after this long. The keeper waits twice as long.
+pub(crate) const CRASH_LOOP_TIME_MIN: Duration = Duration::from_secs(20);
 /// After this time the kernel has repeated all requests that a predecessor had not answered.
 pub(crate) const REPEAT_TIME_MAX: Duration = Duration::from_secs(60);
 /// The unused inherited inodes wait this long, so that the requests of the pause come first.

@@ -12,6 +12,7 @@ from pathlib import Path
 import harness
 import pytest
 from harness.program import Program
+from harness.s3_emulator import NEAR, Distance
 
 from e2e.recovery import disaster
 
@@ -193,6 +194,20 @@ def test_kills_at_each_moment_of_a_take_over_lose_nothing(mount, other):
         assert os.pread(file.fileno(), 2, 0) == b"a"
     replace(mount)
     assert len(os.listdir(other / "d")) == 20
+
+
+def test_slow_close_outlasts_many_crashes():
+    with disaster.bucket() as store, disaster.cluster_on(store) as cluster:
+        mount = cluster.mount_service()
+        path = mount.point / "f"
+        store.meter.reset(Distance(0, 0, byte_seconds=6 / 2**20, tail_seconds=0))
+        with subprocess.Popen(["dd", "if=/dev/zero", f"of={path}", "bs=1M", "count=1"]) as writer:
+            harness.wait_until("the write", lambda: path.exists() and path.stat().st_size)
+            for _ in range(8):
+                time.sleep(0.05)
+                mount.crash()
+            store.meter.reset(NEAR)
+        assert writer.returncode == 0 and path.read_bytes() == bytes(2**20)
 
 
 def test_replacement_that_cannot_reach_the_store_is_refused():

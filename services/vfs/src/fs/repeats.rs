@@ -5,18 +5,20 @@
 
 use std::borrow::Cow;
 use std::sync::Arc;
+use std::time::Duration;
 
 use ahash::RandomState;
 use dashmap::DashMap;
 use pando_client::change_record::{ChangeCause, ChangeOutcome, ChangeRecord, InheritedChange};
 use pando_client::mount_state::{MountState, Saved, StateKind, StateRecord};
-use pando_client::{Client, HandleId, Moment};
+use pando_client::time_scale::scaled;
+use pando_client::{BootInstant, Client, HandleId, Moment};
 use pando_types::{Attr, Errno, FileName, FsError, InodeId, Reply};
 use serde::{Deserialize, Serialize};
 
 use super::{EntryReply, KernelRequest, Vfs, WriteArgs};
 use crate::interrupts::RequestEffect;
-use crate::limits::REPEATS_MAX;
+use crate::limits::{CRASH_LOOP_CRASHES_MIN, CRASH_LOOP_TIME_MIN};
 
 /// Marks the number of a repeated request (`FUSE_UNIQUE_RESEND`).
 const REPEATED: u64 = 1 << 63;
@@ -32,7 +34,7 @@ pub(super) struct RepeatedRequests {
     changes: DashMap<u64, RequestChange, RandomState>,
     /// The inherited handles. The kernel may never have received one.
     pub(super) opened: DashMap<u64, HandleId>,
-    counts: DashMap<u64, (u32, StateRecord)>,
+    first_repeats: DashMap<u64, (FirstRepeat, StateRecord)>,
 }
 
 struct RequestChange {
@@ -41,14 +43,22 @@ struct RequestChange {
     earlier: Option<ChangeOutcome>,
 }
 
-#[derive(Serialize, Deserialize)]
-struct RepeatCount {
+#[derive(Clone, Copy, Serialize, Deserialize)]
+struct FirstRepeat {
     request: u64,
-    count: u32,
+    /// The mount's crashes until then.
+    crashes: u64,
+    at: BootInstant,
 }
 
-impl Saved for RepeatCount {
-    const KIND: StateKind = StateKind::RepeatedRequest;
+impl Saved for FirstRepeat {
+    const KIND: StateKind = StateKind::FirstRepeat;
+}
+
+impl FirstRepeat {
+    fn may_cause_crashes(&self, crashes: u64, age: Duration) -> bool {
+        crashes >= self.crashes + CRASH_LOOP_CRASHES_MIN && age >= scaled(CRASH_LOOP_TIME_MIN)
+    }
 }
 
 impl RepeatedRequests {
@@ -58,9 +68,11 @@ impl RepeatedRequests {
                 self.changes.insert(request, RequestChange { record, earlier: Some(outcome) });
             }
         }
-        for (RepeatCount { request, count }, record) in state.inherit()? {
-            self.counts.insert(request, (count, record));
+        for (first, record) in state.inherit::<FirstRepeat>()? {
+            self.first_repeats.insert(first.request, (first, record));
         }
+        // Only release 0.3.0 uses these.
+        state.inherit_unread(StateKind::RepeatedRequest).for_each(drop);
         Ok(())
     }
 
@@ -68,12 +80,12 @@ impl RepeatedRequests {
     pub(super) fn forget_inherited(&self) {
         self.changes.retain(|_, change| change.earlier.is_none());
         self.opened.clear();
-        self.counts.clear();
+        self.first_repeats.clear();
     }
 
     /// The open requests have not ended this process, although they have run long enough to wait.
-    pub(super) fn forget_counts(&self) {
-        self.counts.clear();
+    pub(super) fn forget_first_repeats(&self) {
+        self.first_repeats.clear();
     }
 
     /// Call it after the kernel has the answer.
@@ -82,24 +94,24 @@ impl RepeatedRequests {
             self.changes.remove(&first_number(id));
         }
         if id & REPEATED != 0 {
-            self.counts.remove(&first_number(id));
+            self.first_repeats.remove(&first_number(id));
         }
     }
 }
 
 impl Vfs {
-    /// Fails for a request that has been repeated too often. A wait for a lock may last for ever.
-    pub(super) fn count_repeat(&self, id: u64, effect: RequestEffect) -> Result<(), FsError> {
+    /// Fails a request that may cause a crash loop. A wait for a lock may last for ever.
+    pub(super) fn check_repeat(&self, id: u64, effect: RequestEffect) -> Result<(), FsError> {
         let state = self.client.mount_state();
         if id & REPEATED == 0 || !state.is_inherited() || matches!(effect, RequestEffect::Lock(_)) {
             return Ok(());
         }
         let request = first_number(id);
-        let (count, record) = &mut *self.repeats.counts.entry(request).or_default();
-        *count += 1;
-        state.save(record, || RepeatCount { request, count: *count });
-        if *count >= REPEATS_MAX {
-            tracing::error!(?effect, "a request was open in {REPEATS_MAX} restarts of the mount, and fails");
+        let crashes = self.restarts.get().map_or(0, |restarts| restarts.crashes);
+        let now = FirstRepeat { request, crashes, at: BootInstant::now() };
+        let first = self.repeats.first_repeats.entry(request).or_insert_with(|| (now, state.add(|| now))).0;
+        if first.may_cause_crashes(crashes, first.at.elapsed()) {
+            tracing::error!(?effect, "a request fails, because the mount keeps crashing while it is open");
             return Err(Errno::EIO.into());
         }
         Ok(())
@@ -197,4 +209,17 @@ impl KernelRequest {
 
 fn unknown_outcome() -> FsError {
     FsError::unavailable("a change may or may not have been made before the mount restarted")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn request_is_blamed_only_after_many_crashes_and_a_long_time() {
+        let first = FirstRepeat { request: 2, crashes: 3, at: BootInstant::now() };
+        assert!(first.may_cause_crashes(8, Duration::from_secs(20)));
+        assert!(!first.may_cause_crashes(7, Duration::from_secs(3600)));
+        assert!(!first.may_cause_crashes(100, Duration::from_secs(19)));
+    }
 }

@@ -108,7 +108,7 @@ impl Vfs {
             answer(result);
             self.repeats.note_answered(header.id, effect);
         };
-        if let Err(error) = self.count_repeat(header.id, effect) {
+        if let Err(error) = self.check_repeat(header.id, effect) {
             return answer(Err(error));
         }
         let (mut listener, mut has_begun) = (self.interrupts.listener(header.id), false);

@@ -92,7 +92,7 @@ impl Vfs {
             if tokio::time::timeout(REPEAT_TIME_MAX, waits.next_failure()).await.is_ok()
                 && let Some(fs) = fs.upgrade()
             {
-                fs.repeats.forget_counts();
+                fs.repeats.forget_first_repeats();
             }
         });
         let fs = Arc::downgrade(self);
