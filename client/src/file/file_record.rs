@@ -1,10 +1,13 @@
 //! Saves what a successor needs of one open file, after each step of its state machine.
 //!
 //! Not here: reading the records (`take_over.rs`).
+//! Invariant: the reply to a commit is not acknowledged while a record names that commit.
 
 use std::borrow::Cow;
+use std::sync::Arc;
 
 use pando_metaclient::mount_state::{MountState, Saved, StateKind, StateRecord};
+use pando_metaclient::sent_commit::SentCommit;
 use pando_types::InodeId;
 use serde::{Deserialize, Serialize};
 
@@ -63,6 +66,8 @@ pub(super) struct FileRecord {
     mode: RecordMode,
     record: StateRecord,
     summary: Option<UncommittedSummary>,
+    /// The commit in `summary`. A step drops its own reference before its result is saved.
+    commit: Option<Arc<SentCommit>>,
     header: Option<ChangesHeader>,
     parts: PartRecords,
     fencing_record: StateRecord,
@@ -95,6 +100,7 @@ impl FileRecord {
             mode: RecordMode::Current,
             record: StateRecord::default(),
             summary: None,
+            commit: None,
             header: None,
             fencing_record: StateRecord::default(),
             fencing: None,
@@ -143,6 +149,7 @@ impl FileRecord {
     }
 
     fn save_changes(&mut self, state: &FileState) {
+        let _replaced = std::mem::replace(&mut self.commit, state.sent_commit().map(|sent| sent.command.clone()));
         let inode = self.inode;
         let Some(summary) = self.summary else {
             // Until here, only the header has named it.

@@ -7,6 +7,8 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures::StreamExt;
+use pando_metaclient::mount_state::MountState;
+use pando_metaclient::sent_commit::SentCommit;
 use pando_segments::{Fault, Store, StoreFaults, StoreOperation};
 use pando_types::command::AttrChange;
 use pando_types::limits::{CHECKSUM_BLOCK_BYTES, FILE_BYTES_MAX};
@@ -15,6 +17,7 @@ use tempfile::TempDir;
 
 use crate::cache::local::DiskCache;
 use crate::file::handle::{HandleId, OpenMode, SeekTo};
+use crate::file::receipt::FileFate;
 use crate::file::testing::{FakeServer, Random, server, store};
 use crate::file::{Buffers, Files};
 
@@ -46,15 +49,14 @@ struct Setup {
 }
 
 async fn setup(buffer_bytes: usize) -> Setup {
+    setup_with(Buffers { bytes: buffer_bytes as u64, ..Buffers::default() }).await
+}
+
+async fn setup_with(buffers: Buffers) -> Setup {
     let directory = tempfile::tempdir().unwrap();
     let (store, faults) = store(directory.path()).await;
     let server = server();
-    let files = Files::start(
-        server.clone(),
-        store.clone(),
-        Buffers { bytes: buffer_bytes as u64, ..Buffers::default() },
-        false,
-    );
+    let files = Files::start(server.clone(), store.clone(), buffers, false);
     Setup { server, files, store, faults, _directory: directory }
 }
 
@@ -640,6 +642,30 @@ async fn unanswered_commit_is_not_reported_as_success() {
         assert_eq!(setup.files.fsync(handle).await, Ok(()));
         assert_eq!(setup.read_elsewhere(1).await, b"again");
     }
+}
+
+/// Dropping a commit lets the shard delete its reply, which a successor may still ask for.
+#[tokio::test]
+async fn commit_is_kept_until_its_result_is_in_the_record() {
+    let state = MountState::create().unwrap();
+    let setup = setup_with(Buffers { bytes: 64 << 20, state, ..Buffers::default() }).await;
+    let handle = setup.create(1).await;
+    setup.write(handle, 0, b"a").await;
+    setup.server.unanswered.lock().unwrap().push(false);
+    assert!(setup.files.fsync(handle).await.is_err());
+    let file = setup.files.handle(handle).unwrap().file.clone();
+    let mut receipt = file.query(|state| state.unanswered().unwrap().clone());
+    // The file alone has this one.
+    receipt.command = Arc::new(SentCommit::unanswered(receipt.command.id));
+    let commit = Arc::downgrade(&receipt.command);
+    file.with(|state| state.end_commit(FileFate::NotApplied, None));
+    file.with(|state| state.next_step(usize::MAX, Instant::now(), Instant::now())).unwrap();
+    file.with(|state| state.mark_sent(receipt));
+    file.with(|state| {
+        state.requeue_commit();
+        assert!(commit.upgrade().is_some());
+    });
+    assert!(commit.upgrade().is_none());
 }
 
 /// A commit that changes nothing does not raise the version, so a higher version is another

@@ -12,6 +12,7 @@
 mod arena;
 mod buffers;
 mod cells;
+mod crash_point;
 mod slots;
 
 use std::cell::Cell;
@@ -33,6 +34,7 @@ use serde::de::DeserializeOwned;
 use arena::{Arena, CellOffset, FreeCells};
 pub use buffers::{CellHold, WriteBuffer, WriteBuffers};
 pub use cells::CellAddress;
+use crash_point::CrashPoint;
 
 /// The version of all records.
 pub const VERSION: &FormatVersion = Format::MountState.only();
@@ -121,6 +123,7 @@ struct SharedState {
     /// It ends under the lock of `dropped`.
     is_taking_over: AtomicBool,
     buffers: WriteBuffers,
+    crash_point: CrashPoint,
 }
 
 /// Owns a record, or none. Dropping it removes the record.
@@ -185,6 +188,7 @@ impl MountState {
             dropped: Mutex::default(),
             is_taking_over: AtomicBool::new(predecessors > 0),
             buffers,
+            crash_point: CrashPoint::of_process(predecessors),
         };
         Ok(MountState { shared: Some(Arc::new(shared)), shard: ShardIndex::FIRST })
     }
@@ -228,6 +232,10 @@ impl MountState {
         self.first_number() > 0
     }
 
+    pub(crate) fn is_taking_over(&self) -> bool {
+        self.shared.as_ref().is_some_and(|shared| shared.is_taking_over.load(Ordering::Acquire))
+    }
+
     /// False if a record has found no room, so that nobody can take over.
     pub fn is_complete(&self) -> bool {
         self.shared.as_ref().is_some_and(|shared| shared.arena.is_complete())
@@ -255,6 +263,7 @@ impl MountState {
         if bytes.capacity() <= BUFFER_BYTES_MAX {
             BUFFER.set(bytes);
         }
+        shared.crash_point.count_change();
         let Some(cell) = cell else { return };
         record.0.get_or_insert_with(|| OwnedRecord { shared: shared.clone(), shard, cell }).cell = cell;
     }
@@ -320,6 +329,7 @@ impl StateRecord {
 impl OwnedRecord {
     fn free(self) {
         self.shared.arena.free(&mut self.shared.lock_free_cells(self.shard), self.cell);
+        self.shared.crash_point.count_change();
     }
 }
 

@@ -70,6 +70,8 @@ struct Window {
     in_progress: BTreeSet<u64>,
     /// See [`PendingOp::park`].
     parked: BTreeSet<u64>,
+    /// The predecessor's operations. Its records name them until the take-over has ended.
+    resumed: BTreeSet<u64>,
     /// The number of segment ids so far.
     segments: u64,
     record: StateRecord,
@@ -78,7 +80,8 @@ struct Window {
 impl Window {
     /// All sequences below this one have been answered.
     fn acked(&self) -> u64 {
-        self.first_in_progress().min(self.parked.first().copied().unwrap_or(self.next))
+        let kept = [self.parked.first(), self.resumed.first()];
+        kept.into_iter().flatten().copied().fold(self.first_in_progress(), u64::min)
     }
 
     fn first_in_progress(&self) -> u64 {
@@ -134,7 +137,9 @@ impl ClientSession {
         if op.session != self.id {
             return None;
         }
-        self.lock().in_progress.insert(op.sequence);
+        let mut window = self.lock();
+        window.in_progress.insert(op.sequence);
+        window.resumed.insert(op.sequence);
         Some(PendingOp { session: self.clone(), sequence: op.sequence })
     }
 
@@ -169,6 +174,7 @@ impl ClientSession {
             return None;
         }
         window.parked.retain(|parked| sequence - parked < SESSION_WINDOW_OPS);
+        window.resumed.retain(|resumed| sequence - resumed < SESSION_WINDOW_OPS);
         window.next += 1;
         window.in_progress.insert(sequence);
         self.save(&mut window);
@@ -263,7 +269,11 @@ impl ClientSession {
     }
 
     fn lock(&self) -> parking_lot::MutexGuard<'_, Window> {
-        self.window.lock()
+        let mut window = self.window.lock();
+        if !window.resumed.is_empty() && !self.state.is_taking_over() {
+            window.resumed.clear();
+        }
+        window
     }
 }
 
@@ -358,10 +368,12 @@ mod tests {
         let version = crate::mount_state::VERSION;
         assert_eq!(pando_types::codec::encode(version, &saved), version.golden);
         let continued = ClientSession::inherit(&next).unwrap().unwrap();
-        let _resumed = continued.resume_op(op.id()).unwrap();
+        drop(continued.resume_op(op.id()).unwrap());
         let later = continued.try_begin().unwrap();
         assert_eq!((later.id().sequence, later.acked()), (2, 1));
         assert!(continued.segment_id(SlotId(0)) > segment && continued.has_joined(ShardId(3)));
+        next.finish_take_over();
+        assert_eq!(later.acked(), 2);
     }
 
     #[tokio::test]

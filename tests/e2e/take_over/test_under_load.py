@@ -29,6 +29,7 @@ BYTES = random.Random(1).randbytes(1 << 20)
 # The keeper gives up if no worker lives for two seconds for a long time.
 STABLE_SECONDS = 2.5
 UNSTABLE_SECONDS_MAX = 15
+CRASH_POINTS = 40
 SMALL_TREE = Path(harness.__file__).parent
 
 
@@ -163,6 +164,21 @@ def test_programs_go_on(start, other, restart, is_far):
         fcntl.flock(held, fcntl.LOCK_EX)
         restart_often(mount, restart, 2 * ROUNDS if is_crash else ROUNDS)
         assert is_locked(other / "held")
+
+
+@pytest.mark.parametrize("seed", range(ROUNDS // 8))
+@pytest.mark.parametrize(
+    ("flags", "env"),
+    [([], NEAR_STORE), (["--async-names"], {}), (["--async-names", "--async-close"], {})],
+    ids=["near store", "async names", "async close"],
+)
+def test_crashes_between_any_two_records_fail_no_call(start, other, flags, env, seed):
+    (other / "bytes").write_bytes(BYTES)
+    points = ",".join(map(str, random.Random(seed).choices(range(1, 1000), k=CRASH_POINTS)))
+    mount = start(*flags, env=env | {"PANDO_CRASH_POINTS": points})
+    mount.crash()
+    with running([(load, mount.point) for load in [*READERS, *WRITERS, locks, locks]]):
+        harness.wait_until("the last crash", lambda: mount.output().count("crashed") > CRASH_POINTS)
 
 
 def test_kernel_without_resend_loses_nothing_in_a_replacement(start, other):

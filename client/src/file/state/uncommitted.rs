@@ -12,7 +12,7 @@ use pando_types::{Attr, InodeId, SegmentId, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::file::handle::HandleId;
-use crate::file::receipt::ReplyPosition;
+use crate::file::receipt::{CommitReceipt, ReplyPosition};
 use crate::file::state::FileState;
 use crate::file::state::pending::PendingChange;
 use crate::file::state::phase::{CommitPhase, Setback};
@@ -111,13 +111,18 @@ impl FileState {
     }
 
     fn commit_progress(&self) -> CommitProgress {
-        match self.active.as_ref().map(|active| &active.phase) {
-            None | Some(CommitPhase::Prepared) => CommitProgress::Idle,
-            Some(CommitPhase::Sent(receipt) | CommitPhase::Unanswered(receipt)) => CommitProgress::Sent(SavedReceipt {
-                id: receipt.command.id,
-                position: receipt.position,
-                has_all_changes: self.pending.is_empty(),
-            }),
+        let Some(receipt) = self.sent_commit() else { return CommitProgress::Idle };
+        CommitProgress::Sent(SavedReceipt {
+            id: receipt.command.id,
+            position: receipt.position,
+            has_all_changes: self.pending.is_empty(),
+        })
+    }
+
+    pub(crate) fn sent_commit(&self) -> Option<&CommitReceipt> {
+        match &self.active.as_ref()?.phase {
+            CommitPhase::Prepared => None,
+            CommitPhase::Sent(receipt) | CommitPhase::Unanswered(receipt) => Some(receipt),
         }
     }
 
