@@ -4,8 +4,10 @@
 
 use std::fs::File;
 use std::io::{self, Write};
+use std::os::fd::AsRawFd;
 
 use fuser::{INodeNo, Notifier};
+use nix::errno::Errno;
 use pando_types::InodeId;
 use pando_vfs::{KERNEL_ROOT, KernelNotifier};
 
@@ -15,6 +17,8 @@ use crate::waiting_threads::WaitingThreads;
 const INVAL_INODE: i32 = 2;
 /// `FUSE_NOTIFY_INVAL_ENTRY`.
 const INVAL_ENTRY: i32 = 3;
+/// `FUSE_NOTIFY_STORE`.
+const STORE: i32 = 4;
 /// `FUSE_NOTIFY_PRUNE`, from Linux 6.18 on.
 const PRUNE: i32 = 9;
 /// `FUSE_EXPIRE_ONLY`: the name is looked up again, and mounts and working directories below it
@@ -33,11 +37,16 @@ pub(crate) struct DeviceNotifier {
 
 /// Writes a reply, or with the request number 0 a notification. Layout: fuse_out_header, `parts`.
 pub(crate) fn write_message(mut device: &File, code: i32, request: u64, parts: &[&[u8]]) -> io::Result<()> {
-    let length = 16 + parts.iter().map(|part| part.len()).sum::<usize>();
+    device.write(&encode(code, request, parts, 0)).map(drop)
+}
+
+/// The header also counts `further_bytes`, which the caller adds.
+fn encode(code: i32, request: u64, parts: &[&[u8]], further_bytes: usize) -> Vec<u8> {
+    let length = 16 + parts.iter().map(|part| part.len()).sum::<usize>() + further_bytes;
     let header: [&[u8]; 3] = [&(length as u32).to_ne_bytes(), &code.to_ne_bytes(), &request.to_ne_bytes()];
     let mut message = Vec::with_capacity(length);
     header.iter().chain(parts).for_each(|part| message.extend_from_slice(part));
-    device.write(&message).map(drop)
+    message
 }
 
 /// Drops the attributes of an inode without a session. Layout: fuse_notify_inval_inode_out.
@@ -88,9 +97,20 @@ impl KernelNotifier for DeviceNotifier {
         }
     }
 
-    fn store(&self, inode: InodeId, offset: u64, bytes: &[u8]) {
-        if let Err(error) = self.notifier.store(INodeNo(self.number(inode)), offset, bytes) {
-            tracing::debug!(%error, "the kernel's size of a file could not be raised");
+    /// The kernel raises the size before it copies the bytes of a store. This one's only byte has
+    /// no valid address, so no page changes: a program may have changed that byte in a mapping.
+    /// Layout: fuse_out_header, fuse_notify_store_out, the byte.
+    fn raise_size(&self, inode: InodeId, size: u64) {
+        let store = [&self.number(inode).to_ne_bytes()[..], &(size - 1).to_ne_bytes(), &1u32.to_ne_bytes(), &[0; 4]];
+        let mut message = encode(STORE, 0, &store, 1);
+        let parts = [
+            libc::iovec { iov_base: message.as_mut_ptr().cast(), iov_len: message.len() },
+            libc::iovec { iov_base: std::ptr::null_mut(), iov_len: 1 },
+        ];
+        // SAFETY: the kernel only reads, and answers the null pointer with EFAULT.
+        let written = Errno::result(unsafe { libc::writev(self.device.as_raw_fd(), parts.as_ptr(), 2) });
+        if written != Err(Errno::EFAULT) {
+            tracing::debug!(?written, "the kernel's size of a file could not be raised");
         }
     }
 

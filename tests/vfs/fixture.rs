@@ -194,8 +194,8 @@ impl KernelNotifier for FakeKernel {
         self.record(format!("drop {length} from {offset}"));
     }
 
-    fn store(&self, _: InodeId, offset: u64, bytes: &[u8]) {
-        self.record(format!("size {}", offset + bytes.len() as u64));
+    fn raise_size(&self, _: InodeId, size: u64) {
+        self.record(format!("size {size}"));
     }
 
     fn expire_name(&self, _: InodeId, _: &[u8]) {}

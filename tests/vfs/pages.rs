@@ -45,7 +45,7 @@ async fn every_reply_with_a_larger_size_drops_pages_first() {
             103 => drop(mount.root.setattr(file, SetAttrArgs::default()).await.unwrap()),
             _ => drop(mount.root.link(file, ROOT, b"y").await.unwrap()),
         }
-        assert_eq!(notifications(&mount), format!("drop from 0, size {size}, drop from {}", size - 1));
+        assert_eq!(notifications(&mount), format!("drop from 0, size {size}"));
         mount.root.getattr(file, None).await.unwrap();
         assert_eq!(notifications(&mount), "", "an unchanged file keeps its pages");
     }
@@ -69,26 +69,26 @@ async fn page_read_between_truncation_and_regrowth_is_dropped() {
     assert_eq!(mount.root.read(pages(file, handle, 1)).await.unwrap().len(), 10);
     mount.set_size(file, 100).await;
     mount.root.getattr(file, None).await.unwrap();
-    assert_eq!(notifications(&mount), "drop from 0, size 100, drop from 99");
+    assert_eq!(notifications(&mount), "drop from 0, size 100");
     mount.stop().await;
 }
 
 #[tokio::test]
-async fn no_byte_is_stored_into_a_mapped_file_that_grew_on_this_mount() {
+async fn lock_sets_the_size_of_a_mapped_file_too() {
     let mount = Fixture::start().await;
     let (file, handle) = open(&mount, "x", libc::O_RDWR).await;
     mount.root.read(pages(file, handle, 1)).await.unwrap();
     mount.root.fallocate((file, handle), 0, 0, 200).await.unwrap();
     mount.root.getattr(file, None).await.unwrap();
     take_first_lock(&mount, file, handle).await;
-    assert_eq!(notifications(&mount), "drop from 0");
+    assert_eq!(notifications(&mount), "drop from 0, size 200");
     mount.stop().await;
 }
 
 #[tokio::test]
 async fn lock_from_another_mount_sets_the_size_of_a_file_that_grew() {
     let mount = Fixture::start().await;
-    for (size, expected) in [(100, ""), (200, "size 200, drop from 199")] {
+    for (size, expected) in [(100, ""), (200, "size 200")] {
         let (file, handle) = open(&mount, &size.to_string(), libc::O_WRONLY).await;
         mount.set_size(file, size).await;
         mount.root.getattr(file, None).await.unwrap();
@@ -130,7 +130,7 @@ async fn read_that_races_with_a_remote_truncation_and_another_reader_is_interrup
 }
 
 #[tokio::test]
-async fn size_from_before_a_truncation_on_this_mount_is_not_stored() {
+async fn size_from_before_a_truncation_on_this_mount_is_not_set() {
     let mount = Fixture::start().await;
     let (file, _) = open(&mount, "x", libc::O_RDONLY).await;
     mount.set_size(file, 200).await;
@@ -138,8 +138,6 @@ async fn size_from_before_a_truncation_on_this_mount_is_not_stored() {
     let truncate_during_drop = async {
         mount.kernel.drop_began.notified().await;
         truncate(&mount, file, 10).await;
-        // The byte at the old end can be read again, so only the truncation prevents the store.
-        mount.set_size(file, 200).await;
         drop(page);
     };
     tokio::join!(mount.root.getattr(file, None), truncate_during_drop).0.unwrap();

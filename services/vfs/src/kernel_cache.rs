@@ -62,9 +62,8 @@ pub trait KernelNotifier: Send + Sync {
     fn drop_pages(&self, inode: InodeId, offset: u64);
     /// Like `drop_pages`, but for `length` bytes. Dirty pages are written first.
     fn drop_range(&self, inode: InodeId, offset: u64, length: u64);
-    /// Puts bytes into a file's pages and raises its size to their end. Waits for reads in
-    /// progress.
-    fn store(&self, inode: InodeId, offset: u64, bytes: &[u8]);
+    /// Makes a file's size at least `size`, which is above 0. Waits for reads in progress.
+    fn raise_size(&self, inode: InodeId, size: u64);
     /// Makes the kernel look a name up again at its next use. Waits for requests that change the
     /// directory. Called only if the kernel has the feature `expire_only`.
     fn expire_name(&self, parent: InodeId, name: &[u8]);
@@ -248,14 +247,8 @@ impl KernelCache {
         }
     }
 
-    /// Raises the kernel's size of a file to the end of this byte.
-    pub(crate) async fn store_last_byte(&self, inode: InodeId, offset: u64, byte: u8) {
-        let store = move |kernel: &dyn KernelNotifier| {
-            kernel.store(inode, offset, &[byte]);
-            // The byte may have been overwritten since it was read.
-            kernel.drop_pages(inode, offset);
-        };
-        self.blocking(store).await;
+    pub(crate) async fn raise_size(&self, inode: InodeId, size: u64) {
+        self.blocking(move |kernel| kernel.raise_size(inode, size)).await;
     }
 
     async fn blocking(&self, notify: impl FnOnce(&dyn KernelNotifier) + Send + 'static) {
@@ -496,7 +489,7 @@ mod tests {
 
         fn drop_range(&self, _inode: InodeId, _offset: u64, _length: u64) {}
 
-        fn store(&self, _inode: InodeId, _offset: u64, _bytes: &[u8]) {}
+        fn raise_size(&self, _inode: InodeId, _size: u64) {}
 
         fn drop_attributes(&self, inode: InodeId) {
             self.dropped.lock().unwrap().push(format!("attributes of {}", inode.0));

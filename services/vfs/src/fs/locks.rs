@@ -147,7 +147,8 @@ impl KernelRequest {
             // After any other failure the shard may have granted the lock.
             _ => account.locked(args.handle, wanted),
         }
-        if taken? == (Locking::Held { anew: true }) {
+        // A predecessor may have got the lock for this request.
+        if taken? == (Locking::Held { anew: true }) || self.is_repeated() {
             let since = self.client.moment();
             self.refresh_size(&self.client.handle_attr(HandleId(args.handle))?, since).await;
         }

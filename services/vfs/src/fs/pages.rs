@@ -2,8 +2,8 @@
 //!
 //! When a reply has a larger size, Linux first sets the size and then drops the pages, and other
 //! threads can read in between. So the mount drops the pages first. That notification makes the
-//! kernel ignore the reply, so the mount also sets the size, by storing the file's last byte in the
-//! cache. See docs/internals/page-cache.md.
+//! kernel ignore the reply, so the mount also raises the size with another one. See
+//! docs/internals/page-cache.md.
 //!
 //! Not here: the records (`page_cache.rs`), files that shrink (`read.rs`).
 //! Invariant: reads, page writes and truncations never wait for pages to be dropped, because
@@ -11,14 +11,11 @@
 
 use std::time::Duration;
 
-use pando_client::{HandleId, Moment, OpenMode};
-use pando_types::{Attr, Errno, InodeId};
+use pando_client::Moment;
+use pando_types::{Attr, InodeId};
 
 use super::{KernelRequest, WriteArgs};
 
-/// How long a `stat` waits for the object store. Without the last byte the kernel takes the size
-/// from its next request.
-const LAST_BYTE_TIME_MAX: Duration = Duration::from_secs(2);
 /// The longest time that a request waits for preempted threads to run.
 pub(super) const THREADS_TIME_MAX: Duration = Duration::from_millis(250);
 
@@ -109,38 +106,20 @@ impl KernelRequest {
         }
     }
 
-    /// Makes the kernel's size at least `size`.
-    async fn raise_size(&self, inode: InodeId, size: u64, since: Moment) {
-        // A byte within the kernel's size may be changed through a mapping at any time.
-        let may_store = || {
-            self.fs
-                .pages
-                .with(inode, |file| !file.is_truncated_since(since) && (!file.has_pages || file.size < size))
-                .unwrap_or(true)
-        };
-        if size > 0
-            && may_store()
-            && let Some(byte) = Box::pin(self.byte_at(inode, size - 1)).await
-            && may_store()
-        {
-            self.fs.kernel_cache.store_last_byte(inode, size - 1, byte).await;
-            self.note_extended(inode, size);
+    /// The kernel ignores the reply to a repeated request, if the take-over has dropped attributes.
+    /// A file that may have pages gets its size from [`Self::prepare_size`].
+    pub(super) async fn prepare_repeated_size(&self, attr: &Attr, since: Moment) {
+        if self.is_repeated() && self.fs.pages.with(attr.inode, |file| file.has_pages) != Some(true) {
+            Box::pin(self.raise_size(attr.inode, attr.size, since)).await;
         }
     }
 
-    async fn byte_at(&self, inode: InodeId, offset: u64) -> Option<u8> {
-        let read = |handle| tokio::time::timeout(LAST_BYTE_TIME_MAX, self.client.read(handle, offset, 1));
-        if let Some(handle) = self.fs.pages.with(inode, |file| file.handles.first().copied()).flatten() {
-            match read(HandleId(handle)).await.ok()? {
-                Err(error) if error.errno == Errno::EBADF => {}
-                bytes => return bytes.ok()?.first().copied(),
-            }
+    /// Makes the kernel's size at least `size`.
+    async fn raise_size(&self, inode: InodeId, size: u64, since: Moment) {
+        if size > 0 && self.fs.pages.with(inode, |file| file.is_truncated_since(since)) != Some(true) {
+            self.fs.kernel_cache.raise_size(inode, size).await;
+            self.note_extended(inode, size);
         }
-        let mode = OpenMode { read: true, direct: true, ..OpenMode::default() };
-        let handle = self.client.open_unnoted(inode, mode).await.ok()?.handle;
-        let bytes = read(handle).await;
-        self.client.release(handle).await;
-        bytes.ok()?.ok()?.first().copied()
     }
 
     /// Records that the kernel raises its size to `end` itself, as it does after a write.

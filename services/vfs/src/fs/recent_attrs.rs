@@ -19,10 +19,11 @@ impl KernelRequest {
         {
             return self.query_root(Box::pin(self.fetch_attr(inode))).await.unwrap_or(Ok((last, Duration::ZERO)));
         }
-        match handle {
-            Some(handle) => self.attr_before_read(inode, handle).await,
-            None => self.fetch_attr(inode).await,
-        }
+        let Some(handle) = handle else { return self.fetch_attr(inode).await };
+        let since = self.client.moment();
+        let (attr, ttl) = self.attr_before_read(inode, handle).await?;
+        self.prepare_repeated_size(&attr, since).await;
+        Ok((attr, ttl))
     }
 
     /// Reads an extended attribute. If the servers are unreachable and the root had no ACL, that
