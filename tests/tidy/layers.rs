@@ -180,8 +180,9 @@ pub const LAYERS: &[Layer] = &[
             "connection",
             "copies report retry",
             "cluster_choice leases recall_handler sent_commit snapshot_inodes",
-            "boot_clock change_record clock fragments held_back holdings known_servers link_rounds previous_session project_presence reply router session snapshot_access",
+            "change_record clock fragments held_back holdings known_servers link_rounds previous_session project_presence reply router session snapshot_access",
             "avoided_servers mount_state outages",
+            "boot_clock",
         ],
     },
     Layer {

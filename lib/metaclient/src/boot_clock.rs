@@ -17,6 +17,10 @@ impl BootInstant {
         BootInstant(clock_gettime(ClockId::CLOCK_BOOTTIME).expect("Linux has this clock").into())
     }
 
+    pub(crate) fn since_boot(self) -> Duration {
+        self.0
+    }
+
     pub fn elapsed(self) -> Duration {
         BootInstant::now().saturating_duration_since(self)
     }

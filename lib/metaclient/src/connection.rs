@@ -120,6 +120,7 @@ impl ClusterConnection {
             inherited_session: OnceLock::new(),
             unfinished_changes: Mutex::default(),
         };
+        connection.end_crash_loop_in_an_outage();
         let deadline = connection.connect_deadline();
         let map = connection.call(ROOT_SLOT, ReadShardMap, deadline).await?;
         connection.router.adopt(cluster_choice::ask_seeds(&connection.router, map).await?);
@@ -128,6 +129,17 @@ impl ClusterConnection {
         }
         connection.save_servers();
         Ok(connection)
+    }
+
+    fn end_crash_loop_in_an_outage(&self) {
+        if self.state.is_taking_over() {
+            let waits = self.router.supervisor.waits().clone();
+            let state = self.state.clone();
+            self.workers.spawn("successor-waits", async move {
+                waits.next_failure().await;
+                state.end_crash_loop();
+            });
+        }
     }
 
     pub(crate) fn save_servers(&self) {

@@ -21,9 +21,11 @@ use std::fs::File;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::sys::resource::{Resource, getrlimit};
+use pando_rpc::time_scale::scaled;
 use pando_tasks::MachineLimits;
 use pando_types::format::FormatVersion;
 use pando_types::{Format, FsError, InodeId, codec};
@@ -31,6 +33,7 @@ use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::boot_clock::BootInstant;
 use arena::{Arena, CellOffset, FreeCells};
 pub use buffers::{CellHold, WriteBuffer, WriteBuffers};
 pub use cells::CellAddress;
@@ -46,6 +49,9 @@ const NUMBER_BITS: u32 = 40;
 const BUFFER_BYTES_MAX: usize = 128 << 10;
 /// After this many crashes in a row of workers that never served, the buffers may be the cause.
 const FAILED_SUCCESSORS_MAX: u64 = 8;
+/// A crash loop may have a passing cause, so nothing is given up before it has lasted this long.
+/// The keeper waits twice as long.
+pub const CRASH_LOOP_TIME_MIN: Duration = Duration::from_secs(20);
 
 thread_local! {
     /// A create saves several records, and an allocation costs as much as encoding one.
@@ -196,12 +202,29 @@ impl MountState {
     /// Like [`MountState::open`], after this many crashes in all. If successors keep dying, as for
     /// lack of memory, the written data is given up so that the mount survives.
     pub fn open_after_crashes(file: File, crashes: u64) -> io::Result<MountState> {
-        let failed = Arena::map(&file, STATE_BYTES_MAX)?.count_failed_successors(crashes);
-        if failed >= FAILED_SUCCESSORS_MAX && file.metadata()?.len() > STATE_BYTES_MAX {
+        MountState::open_after_crashes_at(file, crashes, BootInstant::now().since_boot())
+    }
+
+    fn open_after_crashes_at(file: File, crashes: u64, now: Duration) -> io::Result<MountState> {
+        let (failed, time) = Arena::map(&file, STATE_BYTES_MAX)?.count_failed_successors(crashes, now);
+        if failed >= FAILED_SUCCESSORS_MAX && time >= scaled(CRASH_LOOP_TIME_MIN) && MountState::drop_buffers(&file)? {
             tracing::error!("{failed} workers have crashed while taking over; the unsaved data in memory is dropped");
-            file.set_len(STATE_BYTES_MAX)?;
         }
         MountState::open(file)
+    }
+
+    /// Cuts the write buffers off a state that no process has open. Returns whether it had any.
+    pub fn drop_buffers(file: &File) -> io::Result<bool> {
+        let has_buffers = file.metadata()?.len() > STATE_BYTES_MAX;
+        if has_buffers {
+            file.set_len(STATE_BYTES_MAX)?;
+        }
+        Ok(has_buffers)
+    }
+
+    /// This process has lived to wait for an outage, so its death is no sign of a crash loop.
+    pub(crate) fn end_crash_loop(&self) {
+        self.shared.iter().for_each(|shared| shared.arena.end_crash_loop());
     }
 
     /// The same state, for the records and buffers of a file's writes. Most other files then use
@@ -288,7 +311,7 @@ impl MountState {
         let mut dropped = shared.dropped.lock();
         std::mem::take(&mut *dropped).into_iter().for_each(|cell| shared.arena.free_inherited(cell));
         shared.is_taking_over.store(false, Ordering::Release);
-        shared.arena.note_serving();
+        shared.arena.end_crash_loop();
         shared.buffers.free_left();
     }
 }
@@ -364,19 +387,21 @@ mod tests {
     }
 
     #[test]
-    fn buffers_are_given_up_only_after_many_successors_have_crashed_in_a_row() {
+    fn buffers_are_given_up_only_after_many_successors_have_crashed_in_a_row_for_a_long_time() {
         let state = MountState::create().unwrap();
         let buffer = state.write_buffers().take(512);
-        let inherit = |crashes| {
-            let successor =
-                MountState::open_after_crashes(state.file().unwrap().try_clone().unwrap(), crashes).unwrap();
+        let inherit = |crashes, seconds| {
+            let file = state.file().unwrap().try_clone().unwrap();
+            let successor = MountState::open_after_crashes_at(file, crashes, Duration::from_secs(seconds)).unwrap();
             let inherited = successor.write_buffers().inherit(buffer.hold().unwrap().address(), 0)?;
             Some((successor, inherited))
         };
-        assert!([1; 20].into_iter().chain(1..=8).all(|crashes| inherit(crashes).is_some()));
-        inherit(8).unwrap().0.finish_take_over();
-        assert!((9..=16).all(|crashes| inherit(crashes).is_some()));
-        assert!(inherit(17).is_none());
+        assert!([1; 20].into_iter().chain(1..=8).all(|crashes| inherit(crashes, 100 * crashes).is_some()));
+        inherit(8, 800).unwrap().0.finish_take_over();
+        assert!((9..=50).all(|crashes| inherit(crashes, 1000).is_some()));
+        inherit(51, 1019).unwrap().0.end_crash_loop();
+        assert!((52..=59).all(|crashes| inherit(crashes, 2000).is_some()));
+        assert!(inherit(60, 2020).is_none());
     }
 
     #[test]

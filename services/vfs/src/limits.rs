@@ -47,8 +47,6 @@ pub(crate) const LIMITED_READ_AHEADS_MAX: usize = 32;
 
 /// A repeated request that stays open through this many crashes may be their cause.
 pub(crate) const CRASH_LOOP_CRASHES_MIN: u64 = 5;
-/// It may also be merely slow, so it gets EIO only after this long. The keeper waits twice as long.
-pub(crate) const CRASH_LOOP_TIME_MIN: Duration = Duration::from_secs(20);
 /// After this time the kernel has repeated all requests that a predecessor had not answered.
 pub(crate) const REPEAT_TIME_MAX: Duration = Duration::from_secs(60);
 /// The unused inherited inodes wait this long, so that the requests of the pause come first.

@@ -5,6 +5,7 @@ import fcntl
 import mmap
 import os
 import random
+import signal
 import subprocess
 import threading
 import time
@@ -230,6 +231,55 @@ def test_change_between_its_commit_and_its_reply_happens_once(up, mount, other, 
     assert os.fstat(file).st_size == (name == "append")
     os.close(file)
     assert sorted(os.listdir(other)) == expected
+
+
+@pytest.mark.parametrize("access", [os.O_WRONLY, os.O_RDWR], ids=["write", "read and write"])
+@pytest.mark.parametrize("is_repeated", [False, True], ids=["later seek", "repeated seek"])
+def test_seek_finds_the_end_that_another_mount_has_written(mount, other, access, is_repeated):
+    (other / "f").write_text("a")
+    file = os.open(mount.point / "f", access)
+    assert os.lseek(file, 0, os.SEEK_END) == 1
+    with open(other / "f", "a") as appended:
+        appended.write("b")
+    if is_repeated:
+        mount.pause()
+        with ThreadPoolExecutor() as pool:
+            seek = pool.submit(os.lseek, file, 0, os.SEEK_END)
+            time.sleep(0.2)
+            mount.crash()
+            assert seek.result() == 2
+    else:
+        mount.crash()
+        fcntl.flock(file, fcntl.LOCK_EX)
+        assert os.lseek(file, 0, os.SEEK_END) == 2
+    os.close(file)
+
+
+def test_setting_the_size_keeps_the_last_byte_of_a_mapping(mount, other):
+    with open(mount.point / "f", "w+b", buffering=0) as file:
+        file.write(b"aa")
+        os.fsync(file.fileno())
+        with mmap.mmap(file.fileno(), 2) as mapping:
+            mapping[1:] = b"b"
+            fcntl.flock(file, fcntl.LOCK_EX)
+            assert mapping[:] == b"ab"
+    assert (other / "f").read_bytes() == b"ab"
+
+
+def test_quick_kills_of_waiting_successors_lose_nothing(up, mount, other):
+    with open(mount.point / "f", "wb", buffering=0) as file:
+        file.write(b"kept")
+        up.process.pause()
+        try:
+            for _ in range(12):
+                worker = mount.serving_pid
+                os.kill(worker, signal.SIGKILL)
+                while mount.serving_pid in (worker, mount.pid):
+                    mount.check_alive()
+                time.sleep(0.1)
+        finally:
+            up.process.resume()
+    assert (other / "f").read_text() == "kept"
 
 
 def test_locked_file_fails_if_the_session_has_expired():

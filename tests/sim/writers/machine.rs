@@ -151,11 +151,9 @@ impl Machine {
 
     /// Successors die until the mount gives its write buffers up.
     pub async fn crash_in_a_loop(&self) {
-        let mut state = self.kill(self.process.send_replace(None).unwrap());
-        for crashes in 1..10 {
-            state = MountState::open_after_crashes(state.file().unwrap().try_clone().unwrap(), crashes).unwrap();
-        }
-        self.start(state).await;
+        let state = self.kill(self.process.send_replace(None).unwrap());
+        MountState::drop_buffers(state.file().unwrap()).unwrap();
+        self.start(reopen(&state)).await;
     }
 
     /// At most the staging folder survives.

@@ -11,6 +11,7 @@ use std::collections::HashMap;
 use std::fs::File;
 use std::io;
 use std::sync::atomic::{AtomicU8, Ordering, compiler_fence};
+use std::time::Duration;
 
 use memmap2::{MmapOptions, MmapRaw};
 use parking_lot::Mutex;
@@ -22,6 +23,8 @@ const OWNERS: usize = 4;
 const FIRST_ATTEMPT: usize = 8;
 /// The value of `OWNERS` when a release after 0.3.0 last had the state.
 const RECENT_OWNER: usize = 12;
+/// When the first successor that has not served yet began, in tenths of a second since the boot.
+const FIRST_ATTEMPT_TIME: usize = 16;
 const FIRST_CELL: usize = 32;
 
 // The offsets of the fields in a cell.
@@ -160,15 +163,17 @@ impl Arena {
         self.number(RECENT_OWNER) < self.number(OWNERS)
     }
 
-    /// The successors that have crashed since a process last served. `crashes` counts all crashes.
-    pub(super) fn count_failed_successors(&self, crashes: u64) -> u64 {
+    /// The successors that have crashed in a row, and for how long. `crashes` counts all crashes.
+    pub(super) fn count_failed_successors(&self, crashes: u64, since_boot: Duration) -> (u64, Duration) {
         if self.number(FIRST_ATTEMPT) == 0 {
+            self.set_number(FIRST_ATTEMPT_TIME, (since_boot.as_millis() / 100) as usize);
             self.set_number(FIRST_ATTEMPT, crashes as usize + 1);
         }
-        (crashes + 1).saturating_sub(self.number(FIRST_ATTEMPT) as u64)
+        let began = Duration::from_millis(100 * self.number(FIRST_ATTEMPT_TIME) as u64);
+        ((crashes + 1).saturating_sub(self.number(FIRST_ATTEMPT) as u64), since_boot.saturating_sub(began))
     }
 
-    pub(super) fn note_serving(&self) {
+    pub(super) fn end_crash_loop(&self) {
         self.set_number(FIRST_ATTEMPT, 0);
     }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use ahash::RandomState;
 use dashmap::DashMap;
 use pando_client::change_record::{ChangeCause, ChangeOutcome, ChangeRecord, InheritedChange};
-use pando_client::mount_state::{MountState, Saved, StateKind, StateRecord};
+use pando_client::mount_state::{CRASH_LOOP_TIME_MIN, MountState, Saved, StateKind, StateRecord};
 use pando_client::time_scale::scaled;
 use pando_client::{BootInstant, Client, HandleId, Moment};
 use pando_types::{Attr, Errno, FileName, FsError, InodeId, Reply};
@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{EntryReply, KernelRequest, Vfs, WriteArgs};
 use crate::interrupts::RequestEffect;
-use crate::limits::{CRASH_LOOP_CRASHES_MIN, CRASH_LOOP_TIME_MIN};
+use crate::limits::CRASH_LOOP_CRASHES_MIN;
 
 /// Marks the number of a repeated request (`FUSE_UNIQUE_RESEND`).
 const REPEATED: u64 = 1 << 63;
