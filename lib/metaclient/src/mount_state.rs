@@ -97,6 +97,7 @@ pub enum StateKind {
     UncommittedPart = 33,
     PageBase = 34,
     FirstRepeat = 35,
+    KernelSize = 36,
 }
 
 /// The content of the records of one kind.

@@ -124,7 +124,7 @@ impl Vfs {
             directory_names: Arc::default(),
             snapshot_names: snapshot_access::SnapshotNames::default(),
             kernel_cache: KernelCache::new(state.clone()),
-            pages: PageCache::default(),
+            pages: PageCache::new(state.clone()),
             local_copies: config.passthrough.then(LocalCopies::default),
             appending: DashSet::default(),
             executing_files: ExecutingFiles::default(),

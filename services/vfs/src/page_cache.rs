@@ -13,7 +13,9 @@ use std::time::{Duration, Instant};
 use ahash::RandomState;
 use dashmap::DashMap;
 use pando_client::Moment;
-use pando_types::InodeId;
+use pando_client::mount_state::{MountState, Saved, StateKind, StateRecord};
+use pando_types::{FsError, InodeId};
+use serde::{Deserialize, Serialize};
 
 use crate::calling_thread::ThreadId;
 use crate::open_reply::{Caching, OpenReply};
@@ -24,10 +26,18 @@ const READERS_MAX: usize = 32;
 const SHRINKING_TIME: Duration = Duration::from_secs(1);
 
 /// The records of all files with a readable handle.
-#[derive(Default)]
 pub(crate) struct PageCache {
+    state: MountState,
     files: DashMap<InodeId, CachedFile, RandomState>,
     inodes: DashMap<u64, InodeId, RandomState>,
+}
+
+/// [`CachedFile::size`] of a file with pages, if it has changed since the open.
+#[derive(Serialize, Deserialize)]
+struct SavedSize(InodeId, u64);
+
+impl Saved for SavedSize {
+    const KIND: StateKind = StateKind::KernelSize;
 }
 
 /// The record of one file.
@@ -54,6 +64,9 @@ pub(crate) struct CachedFile {
     pub(crate) truncator: Option<ThreadId>,
     /// The size that the kernel was last given.
     pub(crate) size: u64,
+    /// What a successor would take for `size`.
+    saved_size: u64,
+    size_record: StateRecord,
     /// When `size` was last set by a write, truncation or notification. The kernel ignores older
     /// replies.
     pub(crate) resized: Moment,
@@ -68,7 +81,12 @@ pub(crate) struct CachedFile {
 impl CachedFile {
     /// Whether the kernel could show padding as content if it took this size from a reply.
     pub(crate) fn exposes_padding(&self, size: u64) -> bool {
-        self.has_pages && (size > self.padded_from || self.growing.try_lock().is_err())
+        self.has_pages && (self.passes_padding(size) || self.growing.try_lock().is_err())
+    }
+
+    /// A smaller size needs no drop, which would make the kernel ignore it.
+    fn passes_padding(&self, size: u64) -> bool {
+        size > self.padded_from && size >= self.size
     }
 
     /// Whether a truncation by this mount makes the kernel ignore the reply to a request that began
@@ -91,7 +109,7 @@ impl CachedFile {
     /// Records a larger size from a request that began at `since`. Returns whether the pages must
     /// be dropped and the kernel's size raised.
     pub(crate) fn begin_growth(&mut self, size: u64, since: Moment) -> bool {
-        let must_drop = size > self.padded_from && !self.is_truncated_since(since);
+        let must_drop = self.passes_padding(size) && !self.is_truncated_since(since);
         match must_drop {
             true => (self.padded_from, self.growths) = (size, self.growths + 1),
             false => self.note_size(size, since),
@@ -141,10 +159,14 @@ impl CachedFile {
 }
 
 impl PageCache {
+    pub(crate) fn new(state: MountState) -> PageCache {
+        PageCache { state, files: DashMap::default(), inodes: DashMap::default() }
+    }
+
     /// Records a readable handle. Its reply must not keep pages that another open has yet to drop.
     pub(crate) fn open(&self, inode: InodeId, size: u64, mut reply: OpenReply, thread: Option<ThreadId>) -> OpenReply {
         self.inodes.insert(reply.handle, inode);
-        let new = || CachedFile { size, padded_from: size, ..CachedFile::default() };
+        let new = || CachedFile { size, saved_size: size, padded_from: size, ..CachedFile::default() };
         let mut file = self.files.entry(inode).or_insert_with(new);
         file.handles.insert(reply.handle);
         file.has_pages |= matches!(reply.caching, Caching::Fresh | Caching::Keep | Caching::CachedWriter);
@@ -159,16 +181,29 @@ impl PageCache {
         reply
     }
 
-    /// Records a readable handle of a predecessor. The kernel may have any page of the file, with
-    /// padding from the size at the open on.
-    pub(crate) fn inherit(&self, inode: InodeId, reply: OpenReply, size_at_open: u64, size: u64) {
-        self.open(inode, size, reply, None);
-        self.with(inode, |file| {
+    /// Records a readable handle of a predecessor. If it `may_have_pages`, the kernel may have any
+    /// page of the file, with padding from the size at the open on.
+    pub(crate) fn inherit(&self, inode: InodeId, reply: OpenReply, size_at_open: u64, may_have_pages: bool) {
+        self.open(inode, size_at_open, reply, None);
+        self.files.entry(inode).and_modify(|file| {
             file.dropping_open = None;
-            file.has_pages = true;
-            file.is_padded = true;
+            file.has_pages |= may_have_pages;
+            file.is_padded |= may_have_pages;
             file.padded_from = file.padded_from.min(size_at_open);
         });
+    }
+
+    /// Call it after [`Self::inherit`] for all handles.
+    pub(crate) fn inherit_sizes(&self) -> Result<(), FsError> {
+        for (SavedSize(inode, size), record) in self.state.inherit()? {
+            self.files.entry(inode).and_modify(|file| {
+                file.padded_from = file.padded_from.min(size);
+                file.size = size;
+                file.saved_size = size;
+                file.size_record = record;
+            });
+        }
+        Ok(())
     }
 
     pub(crate) fn close(&self, handle: u64) {
@@ -183,7 +218,13 @@ impl PageCache {
 
     /// Reads or changes a file's record; `None` if it has no readable handle.
     pub(crate) fn with<T>(&self, inode: InodeId, access: impl FnOnce(&mut CachedFile) -> T) -> Option<T> {
-        self.files.get_mut(&inode).map(|mut file| access(&mut file))
+        let file = &mut *self.files.get_mut(&inode)?;
+        let result = access(file);
+        if file.has_pages && file.size != file.saved_size {
+            file.saved_size = file.size;
+            self.state.save(&mut file.size_record, || SavedSize(inode, file.size));
+        }
+        Some(result)
     }
 }
 

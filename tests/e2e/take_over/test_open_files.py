@@ -255,6 +255,21 @@ def test_seek_finds_the_end_that_another_mount_has_written(mount, other, access,
     os.close(file)
 
 
+@pytest.mark.parametrize("has_reader", [False, True], ids=["alone", "beside a cached reader"])
+@pytest.mark.parametrize("crashes", [0, 1])
+def test_seek_finds_the_end_after_another_mount_has_truncated(mount, other, has_reader, crashes):
+    path = mount.point / "f"
+    path.write_text("a")
+    with open(path, "r+b", buffering=0) as file, open(path if has_reader else os.devnull) as reader:
+        reader.read()
+        file.write(bytes(100))
+        os.fsync(file.fileno())
+        for _ in range(crashes):
+            mount.crash()
+        os.truncate(other / "f", 50)
+        assert file.seek(0, os.SEEK_END) == 50
+
+
 def test_setting_the_size_keeps_the_last_byte_of_a_mapping(mount, other):
     with open(mount.point / "f", "w+b", buffering=0) as file:
         file.write(b"aa")

@@ -82,6 +82,7 @@ impl Vfs {
             }
             self.restore_handle(saved, record);
         }
+        self.pages.inherit_sizes()?;
 
         self.start_watching_databases();
         let fs = self.clone();
@@ -127,7 +128,8 @@ impl Vfs {
                 self.inodes.note_setgid(&attr);
                 if mode.read {
                     let reply = OpenReply { handle: id.0, caching: saved.caching };
-                    self.pages.inherit(inode, reply, saved.size_at_open, attr.size);
+                    let may_have_pages = saved.caching != Caching::DirectWriter || self.client.has_mapped_pages(id);
+                    self.pages.inherit(inode, reply, saved.size_at_open, may_have_pages);
                 }
             }
             Err(_) => self.mark_broken(&mut saved, &mut record),
