@@ -109,7 +109,8 @@ pub const LAYERS: &[Layer] = &[
         floors: &[
             "fs",
             "handles listed_directories pando_attributes",
-            "inodes interrupts kernel_cache page_cache",
+            "kernel_cache",
+            "inodes interrupts page_cache",
             "calling_thread executing_files local_copies",
             "config directory_names limits lock_ledger open_reply",
         ],

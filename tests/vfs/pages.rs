@@ -80,8 +80,9 @@ async fn lock_sets_the_size_of_a_mapped_file_too() {
     mount.root.read(pages(file, handle, 1)).await.unwrap();
     mount.root.fallocate((file, handle), 0, 0, 200).await.unwrap();
     mount.root.getattr(file, None).await.unwrap();
-    take_first_lock(&mount, file, handle).await;
     assert_eq!(notifications(&mount), "drop from 0, size 200");
+    take_first_lock(&mount, file, handle).await;
+    assert_eq!(notifications(&mount), "size 200");
     mount.stop().await;
 }
 
@@ -108,6 +109,8 @@ async fn append_on_this_mount_drops_a_padded_page_before_its_reply() {
     mount.root.write(at(100), b"x").await.unwrap();
     assert_eq!(notifications(&mount), "drop from 100");
     assert!(mount.root.try_write(at(101), b"x").is_some(), "the page has not been read again");
+    mount.root.getattr(file, None).await.unwrap();
+    assert_eq!(notifications(&mount), "", "a drop would make the kernel ignore the reply");
     mount.stop().await;
 }
 

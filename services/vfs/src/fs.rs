@@ -80,7 +80,7 @@ pub struct Vfs {
     /// Set if the kernel takes no notifications.
     fixed_ttl: OnceLock<Duration>,
     threads: CallingThreads,
-    inodes: Inodes,
+    inodes: Arc<Inodes>,
     directories: OpenDirectories,
     listed: ListedDirectories,
     directory_names: Arc<DirectoryNames>,
@@ -112,18 +112,19 @@ impl Vfs {
     /// `inspector` is `None` if the callers run on another kernel, such as that of a guest.
     pub fn new(client: Client, config: VfsConfig, inspector: Option<Arc<dyn ThreadInspector>>) -> Arc<Vfs> {
         let state = client.mount_state().clone();
+        let inodes = Arc::new(Inodes::new(config.root, state.clone()));
         client.wait_for_write_leases();
         Arc::new(Vfs {
             client,
             features: OnceLock::new(),
             fixed_ttl: OnceLock::new(),
             threads: CallingThreads::new(inspector),
-            inodes: Inodes::new(config.root, state.clone()),
+            inodes: inodes.clone(),
             directories: OpenDirectories::new(state.clone()),
             listed: ListedDirectories::default(),
             directory_names: Arc::default(),
             snapshot_names: snapshot_access::SnapshotNames::default(),
-            kernel_cache: KernelCache::new(state.clone()),
+            kernel_cache: KernelCache::new(state.clone(), inodes),
             pages: PageCache::new(state.clone()),
             local_copies: config.passthrough.then(LocalCopies::default),
             appending: DashSet::default(),

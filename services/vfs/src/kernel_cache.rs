@@ -29,6 +29,7 @@ use tokio::sync::{Semaphore, oneshot, watch};
 
 use crate::calling_thread::CallingThreads;
 use crate::directory_names::DirectoryNames;
+use crate::inodes::Inodes;
 use crate::limits::PAGE_LOCK_POLL_INTERVAL;
 
 /// How long the kernel caches a reply that a lease covers.
@@ -79,11 +80,11 @@ pub trait KernelNotifier: Send + Sync {
 }
 
 /// The record of the kernel's cached names and attributes. Clones share it.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub(crate) struct KernelCache(Arc<CacheState>);
 
-#[derive(Default)]
 struct CacheState {
+    inodes: Arc<Inodes>,
     records: DashMap<InodeId, LeaseRecords, RandomState>,
     record_count: AtomicUsize,
     /// The directories whose names are being dropped.
@@ -170,8 +171,17 @@ impl LeaseRecords {
 }
 
 impl KernelCache {
-    pub(crate) fn new(mount_state: MountState) -> KernelCache {
-        KernelCache(Arc::new(CacheState { mount_state, ..CacheState::default() }))
+    pub(crate) fn new(mount_state: MountState, inodes: Arc<Inodes>) -> KernelCache {
+        KernelCache(Arc::new(CacheState {
+            inodes,
+            records: DashMap::default(),
+            record_count: AtomicUsize::new(0),
+            dropping: Mutex::default(),
+            forgetting: DashSet::default(),
+            kernel: OnceLock::new(),
+            directory_names: OnceLock::new(),
+            mount_state,
+        }))
     }
 
     /// Starts to drop the names that the kernel has cached under the leases of a predecessor.
@@ -444,7 +454,9 @@ impl KernelCache {
         for records in records {
             for items in [records.recent, records.older] {
                 self.0.record_count.fetch_sub(items.len(), Ordering::Relaxed);
-                items.inodes.into_iter().for_each(|inode| self.drop_attributes(inode));
+                for inode in items.inodes {
+                    self.0.inodes.uncache(inode, || self.drop_attributes(inode));
+                }
                 names.extend(items.names);
             }
         }
@@ -473,6 +485,10 @@ impl Keeper for KernelCache {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn empty_cache() -> KernelCache {
+        KernelCache::new(MountState::default(), Arc::new(Inodes::new(InodeId::ROOT, MountState::default())))
+    }
     use std::sync::Mutex as StdMutex;
 
     const DIR: InodeId = InodeId(7);
@@ -510,7 +526,7 @@ mod tests {
     }
 
     fn cache_with_kernel() -> (KernelCache, Arc<FakeKernel>) {
-        let (cache, kernel) = (KernelCache::default(), Arc::new(FakeKernel::default()));
+        let (cache, kernel) = (empty_cache(), Arc::new(FakeKernel::default()));
         assert!(!cache.note_name(DIR, DIR, b"a"), "nothing is cached without a notifier");
         cache.set_notifier(kernel.clone(), None);
         (cache, kernel)

@@ -117,6 +117,11 @@ impl CachedFile {
         must_drop
     }
 
+    /// The offset from which the caller must drop the pages, before the kernel gets `size`.
+    pub(crate) fn take_padding(&mut self) -> Option<u64> {
+        self.is_padded.then(|| std::mem::replace(&mut self.padded_from, self.size))
+    }
+
     /// Records a truncation by this mount. The kernel always accepts the size in that reply.
     pub(crate) fn truncated(&mut self, size: u64, now: Moment) {
         (self.resized, self.growths) = (now, self.growths + u64::from(size > self.size));

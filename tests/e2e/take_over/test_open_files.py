@@ -234,24 +234,21 @@ def test_change_between_its_commit_and_its_reply_happens_once(up, mount, other, 
 
 
 @pytest.mark.parametrize("access", [os.O_WRONLY, os.O_RDWR], ids=["write", "read and write"])
-@pytest.mark.parametrize("is_repeated", [False, True], ids=["later seek", "repeated seek"])
-def test_seek_finds_the_end_that_another_mount_has_written(mount, other, access, is_repeated):
-    (other / "f").write_text("a")
+@pytest.mark.parametrize("size", [1, 3], ids=["shrunk", "grown"])
+def test_seek_during_a_crash_finds_the_end_that_another_mount_has_set(mount, other, access, size):
+    (other / "f").write_text("ab")
     file = os.open(mount.point / "f", access)
-    assert os.lseek(file, 0, os.SEEK_END) == 1
-    with open(other / "f", "a") as appended:
-        appended.write("b")
-    if is_repeated:
-        mount.pause()
-        with ThreadPoolExecutor() as pool:
-            seek = pool.submit(os.lseek, file, 0, os.SEEK_END)
-            time.sleep(0.2)
-            mount.crash()
-            assert seek.result() == 2
-    else:
+    # The mount gets a lease on the directory, under which the kernel caches the size.
+    for _ in range(5):
+        assert (mount.point / "f").stat().st_size == 2
+        time.sleep(0.05)
+    os.truncate(other / "f", size)
+    mount.pause()
+    with ThreadPoolExecutor() as pool:
+        seek = pool.submit(os.lseek, file, 0, os.SEEK_END)
+        time.sleep(0.2)
         mount.crash()
-        fcntl.flock(file, fcntl.LOCK_EX)
-        assert os.lseek(file, 0, os.SEEK_END) == 2
+        assert seek.result() == size
     os.close(file)
 
 

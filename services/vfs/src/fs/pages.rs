@@ -15,6 +15,7 @@ use pando_client::Moment;
 use pando_types::{Attr, InodeId};
 
 use super::{KernelRequest, WriteArgs};
+use crate::page_cache::CachedFile;
 
 /// The longest time that a request waits for preempted threads to run.
 pub(super) const THREADS_TIME_MAX: Duration = Duration::from_millis(250);
@@ -87,7 +88,7 @@ impl KernelRequest {
         let Some(growing) = growing.flatten() else { return };
         self.note_extended(inode, end);
         let _growing = growing.lock().await;
-        if let Some(offset) = self.fs.pages.with(inode, |file| file.is_padded.then_some(file.padded_from)).flatten() {
+        if let Some(offset) = self.fs.pages.with(inode, CachedFile::take_padding).flatten() {
             self.drop_padding(inode, offset).await;
         }
     }
@@ -106,10 +107,12 @@ impl KernelRequest {
         }
     }
 
-    /// The kernel ignores the reply to a repeated request, if the take-over has dropped attributes.
-    /// A file that may have pages gets its size from [`Self::prepare_size`].
-    pub(super) async fn prepare_repeated_size(&self, attr: &Attr, since: Moment) {
-        if self.is_repeated() && self.fs.pages.with(attr.inode, |file| file.has_pages) != Some(true) {
+    /// A take-over or a recall can make the kernel ignore the reply before an `lseek`. A file that
+    /// may have pages gets its size from [`Self::prepare_size`].
+    pub(super) async fn prepare_seek(&self, attr: &Attr, handle: u64, since: Moment) {
+        let is_inherited = handle < self.client.mount_state().first_number();
+        let may_be_ignored = is_inherited || self.client.is_written_elsewhere(attr.inode, since);
+        if may_be_ignored && self.fs.pages.with(attr.inode, |file| file.has_pages) != Some(true) {
             Box::pin(self.raise_size(attr.inode, attr.size, since)).await;
         }
     }
@@ -128,6 +131,9 @@ impl KernelRequest {
             if end > file.size {
                 (file.size, file.resized) = (end, self.client.next_moment());
                 file.growths += 1;
+                if !file.is_padded && file.cached_writers.is_empty() {
+                    file.padded_from = end;
+                }
             }
         });
     }

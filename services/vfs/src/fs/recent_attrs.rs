@@ -22,7 +22,7 @@ impl KernelRequest {
         let Some(handle) = handle else { return self.fetch_attr(inode).await };
         let since = self.client.moment();
         let (attr, ttl) = self.attr_before_read(inode, handle).await?;
-        self.prepare_repeated_size(&attr, since).await;
+        self.prepare_seek(&attr, handle, since).await;
         Ok((attr, ttl))
     }
 

@@ -113,6 +113,18 @@ impl KernelInode {
 }
 
 impl Inodes {
+    /// Runs `drop_attributes`, and saves that a successor need not. Its notification would make the
+    /// kernel ignore the reply with another mount's change.
+    pub(crate) fn uncache(&self, inode: InodeId, drop_attributes: impl FnOnce()) {
+        // Locked first, so that no cacheable reply comes between the two.
+        let record = self.record_mut(inode);
+        drop_attributes();
+        if let Some(mut record) = record.filter(|record| record.cached_until != KernelSecond::default()) {
+            record.cached_until = KernelSecond::default();
+            record.save(&self.state, inode);
+        }
+    }
+
     /// Takes the inodes of a predecessor. No lease covers them.
     pub(crate) fn inherit(&self, InheritedInodes(inodes): InheritedInodes) {
         self.unrestored.count.store(inodes.len(), Ordering::Release);
@@ -197,7 +209,9 @@ mod tests {
 
     #[test]
     fn only_attributes_with_a_running_ttl_need_a_notification() {
-        let first = looked_up(&[10, 20, 30]);
+        let first = looked_up(&[10, 20, 30, 40]);
+        assert!(first.allow_caching(InodeId(40), Moment::FIRST, None));
+        first.uncache(InodeId(40), || {});
         assert!(first.allow_caching(InodeId(20), Moment::FIRST, None));
         first.record_mut(InodeId(30)).unwrap().cached_until = KernelSecond::now();
         first.note_unlinked(InodeId(30));
