@@ -32,9 +32,15 @@ pub(crate) struct PageCache {
     inodes: DashMap<u64, InodeId, RandomState>,
 }
 
-/// [`CachedFile::size`] of a file with pages, if it has changed since the open.
+/// These fields of a [`CachedFile`] with pages, if they have changed since the open.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct KernelSize {
+    size: u64,
+    padded_from: u64,
+}
+
 #[derive(Serialize, Deserialize)]
-struct SavedSize(InodeId, u64);
+struct SavedSize(InodeId, KernelSize);
 
 impl Saved for SavedSize {
     const KIND: StateKind = StateKind::KernelSize;
@@ -64,8 +70,8 @@ pub(crate) struct CachedFile {
     pub(crate) truncator: Option<ThreadId>,
     /// The size that the kernel was last given.
     pub(crate) size: u64,
-    /// What a successor would take for `size`.
-    saved_size: u64,
+    /// What a successor would get.
+    saved: KernelSize,
     size_record: StateRecord,
     /// When `size` was last set by a write, truncation or notification. The kernel ignores older
     /// replies.
@@ -157,6 +163,18 @@ impl CachedFile {
         self.readers.push((thread, reply_size.or(previous.map(|(_, size)| size)).unwrap_or(self.size)));
     }
 
+    fn size_to_save(&self) -> Option<KernelSize> {
+        let mut current = KernelSize { size: self.size, padded_from: self.padded_from };
+        if !self.has_pages || current == self.saved {
+            return None;
+        }
+        // The padded pages may not be dropped yet.
+        if self.growing.try_lock().is_err() {
+            current.padded_from = current.padded_from.min(self.saved.padded_from);
+        }
+        Some(current).filter(|current| *current != self.saved)
+    }
+
     /// A request came through this handle, so its open is complete.
     fn finish_open(&mut self, handle: u64) {
         self.dropping_open.take_if(|first| *first <= handle);
@@ -171,7 +189,8 @@ impl PageCache {
     /// Records a readable handle. Its reply must not keep pages that another open has yet to drop.
     pub(crate) fn open(&self, inode: InodeId, size: u64, mut reply: OpenReply, thread: Option<ThreadId>) -> OpenReply {
         self.inodes.insert(reply.handle, inode);
-        let new = || CachedFile { size, saved_size: size, padded_from: size, ..CachedFile::default() };
+        let saved = KernelSize { size, padded_from: size };
+        let new = || CachedFile { size, saved, padded_from: size, ..CachedFile::default() };
         let mut file = self.files.entry(inode).or_insert_with(new);
         file.handles.insert(reply.handle);
         file.has_pages |= matches!(reply.caching, Caching::Fresh | Caching::Keep | Caching::CachedWriter);
@@ -200,11 +219,11 @@ impl PageCache {
 
     /// Call it after [`Self::inherit`] for all handles.
     pub(crate) fn inherit_sizes(&self) -> Result<(), FsError> {
-        for (SavedSize(inode, size), record) in self.state.inherit()? {
+        for (SavedSize(inode, saved), record) in self.state.inherit()? {
             self.files.entry(inode).and_modify(|file| {
-                file.padded_from = file.padded_from.min(size);
-                file.size = size;
-                file.saved_size = size;
+                file.padded_from = saved.padded_from;
+                file.size = saved.size;
+                file.saved = saved;
                 file.size_record = record;
             });
         }
@@ -221,13 +240,18 @@ impl PageCache {
         });
     }
 
+    /// Call it after pages were dropped under [`CachedFile::growing`].
+    pub(crate) fn save(&self, inode: InodeId) {
+        self.with(inode, |_| ());
+    }
+
     /// Reads or changes a file's record; `None` if it has no readable handle.
     pub(crate) fn with<T>(&self, inode: InodeId, access: impl FnOnce(&mut CachedFile) -> T) -> Option<T> {
         let file = &mut *self.files.get_mut(&inode)?;
         let result = access(file);
-        if file.has_pages && file.size != file.saved_size {
-            file.saved_size = file.size;
-            self.state.save(&mut file.size_record, || SavedSize(inode, file.size));
+        if let Some(changed) = file.size_to_save() {
+            file.saved = changed;
+            self.state.save(&mut file.size_record, || SavedSize(inode, changed));
         }
         Some(result)
     }

@@ -44,10 +44,12 @@ impl KernelRequest {
     async fn grow(&self, attr: &Attr, since: Moment) {
         let (inode, size) = (attr.inode, attr.size);
         let Some(growing) = self.fs.pages.with(inode, |file| file.growing.clone()) else { return };
-        let _growing = growing.lock().await;
+        let growing = growing.lock().await;
         if self.fs.pages.with(inode, |file| file.begin_growth(size, since)) == Some(true) {
             self.drop_padding(inode, 0).await;
             self.raise_size(inode, size, since).await;
+            drop(growing);
+            self.fs.pages.save(inode);
         }
     }
 
@@ -87,9 +89,11 @@ impl KernelRequest {
         let growing = self.fs.pages.with(inode, |file| (end > file.size).then(|| file.growing.clone()));
         let Some(growing) = growing.flatten() else { return };
         self.note_extended(inode, end);
-        let _growing = growing.lock().await;
+        let growing = growing.lock().await;
         if let Some(offset) = self.fs.pages.with(inode, CachedFile::take_padding).flatten() {
             self.drop_padding(inode, offset).await;
+            drop(growing);
+            self.fs.pages.save(inode);
         }
     }
 
