@@ -47,6 +47,9 @@ pub(crate) const LIMITED_READ_AHEADS_MAX: usize = 32;
 
 /// A repeated request that stays open through this many crashes may be their cause.
 pub(crate) const CRASH_LOOP_CRASHES_MIN: u64 = 5;
+/// A successor first answers the calls that have waited for it, because a drop of pages makes the
+/// kernel ignore the attributes in those replies.
+pub(crate) const INHERITED_PAGES_DELAY: Duration = Duration::from_millis(200);
 /// After this time the kernel has repeated all requests that a predecessor had not answered.
 pub(crate) const REPEAT_TIME_MAX: Duration = Duration::from_secs(60);
 /// The unused inherited inodes wait this long, so that the requests of the pause come first.

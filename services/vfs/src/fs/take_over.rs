@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::repeats::first_number;
 use super::{KernelRequest, Vfs};
 use crate::inodes::saved::InheritedInodes;
-use crate::limits::{REPEAT_TIME_MAX, RESTORE_DELAY};
+use crate::limits::{INHERITED_PAGES_DELAY, REPEAT_TIME_MAX, RESTORE_DELAY};
 use crate::open_reply::{Caching, OpenReply};
 use crate::pando_attributes::MountRestarts;
 
@@ -86,7 +86,10 @@ impl Vfs {
 
         self.start_watching_databases();
         let fs = self.clone();
-        self.client.workers().spawn("inherited-pages", async move { fs.drop_mapped_pages().await });
+        self.client.workers().spawn("inherited-pages", async move {
+            tokio::time::sleep(INHERITED_PAGES_DELAY).await;
+            fs.drop_mapped_pages().await
+        });
         let waits = self.client.waits().clone();
         let fs = Arc::downgrade(self);
         self.client.workers().spawn("repeat-counts", async move {
