@@ -84,6 +84,8 @@ def test_interrupt_ends_each_call_and_reaches_the_handler_once():
         for process in processes:
             print(file=process.stdin, flush=True)
             process.stdout.readline()
+        # As with `os.listdir`, a signal during a system call that still succeeds ends no later one.
+        time.sleep(1)
         for process in processes:
             wait_until("the call waits", lambda process=process: is_asleep(process))
             process.send_signal(signal.SIGINT)
