@@ -100,6 +100,17 @@ async fn lock_from_another_mount_sets_the_size_of_a_file_that_grew() {
 }
 
 #[tokio::test]
+async fn lock_drops_no_attributes_that_the_kernel_has_not_cached() {
+    let mount = Fixture::start().await;
+    let (file, handle) = open(&mount, "x", libc::O_RDWR).await;
+    mount.set_size(file, 50).await;
+    mount.kernel.attribute_drops();
+    take_first_lock(&mount, file, handle).await;
+    assert_eq!(mount.kernel.attribute_drops(), 0, "the kernel would ignore the reply to a reader");
+    mount.stop().await;
+}
+
+#[tokio::test]
 async fn append_on_this_mount_drops_a_padded_page_before_its_reply() {
     let mount = Fixture::start().await;
     let (file, handle) = open(&mount, "x", libc::O_RDWR).await;

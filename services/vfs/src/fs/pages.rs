@@ -100,7 +100,10 @@ impl KernelRequest {
     /// Updates the kernel's size after a file lock has come from another mount. `lseek` must then
     /// find the true end, but the kernel ignores any reply that races with a notification.
     pub(super) async fn refresh_size(&self, attr: &Attr, since: Moment) {
-        self.fs.kernel_cache.drop_attributes(attr.inode);
+        // A needless drop would let another thread's `read` use its old pages.
+        if self.fs.inodes.may_be_cached(attr.inode) {
+            self.fs.kernel_cache.drop_attributes(attr.inode);
+        }
         if self.fs.pages.with(attr.inode, |file| !file.cached_writers.is_empty()) == Some(true) {
             // A writer must not modify pages that were read before the lock.
             self.fs.kernel_cache.drop_pages(attr.inode, 0).await;

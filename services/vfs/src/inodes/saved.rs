@@ -125,6 +125,11 @@ impl Inodes {
         }
     }
 
+    /// False if the kernel was sent no cacheable attributes since they were last dropped.
+    pub(crate) fn may_be_cached(&self, inode: InodeId) -> bool {
+        self.record(inode).is_none_or(|record| record.cached_until != KernelSecond::default())
+    }
+
     /// Takes the inodes of a predecessor. No lease covers them.
     pub(crate) fn inherit(&self, InheritedInodes(inodes): InheritedInodes) {
         self.unrestored.count.store(inodes.len(), Ordering::Release);
