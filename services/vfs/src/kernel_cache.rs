@@ -526,7 +526,8 @@ mod tests {
     }
 
     fn cache_with_kernel() -> (KernelCache, Arc<FakeKernel>) {
-        let (cache, kernel) = (empty_cache(), Arc::new(FakeKernel::default()));
+        let cache = empty_cache();
+        let kernel = Arc::new(FakeKernel::default());
         assert!(!cache.note_name(DIR, DIR, b"a"), "nothing is cached without a notifier");
         cache.set_notifier(kernel.clone(), None);
         (cache, kernel)
