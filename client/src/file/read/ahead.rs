@@ -129,11 +129,8 @@ impl Files {
 
     /// Returns false if memory is short.
     fn prefetch_chunk(self: &Arc<Self>, inode: InodeId, request: ChunkRequest) -> bool {
-        if self.chunks.covers(request.segment, &request.range) {
-            return true;
-        }
         let Some(fetching) = self.chunks.begin(request.segment, request.range.clone(), request.kind) else {
-            return false;
+            return self.chunks.covers(request.segment, &request.range);
         };
         self.workers.supervisor().spawn("read-ahead", self.clone().fetch_chunk(inode, request, fetching));
         true

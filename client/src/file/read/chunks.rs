@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 pub(crate) use self::index::ChunkKind;
-use self::index::{Chunk, ChunkShards, Fetched};
+use self::index::{Chunk, ChunkIndex, ChunkShards, Fetched};
 use crate::file::state::dirty::ByteRun;
 use crate::file::state::sealed::{SealedBlock, SegmentLocation};
 use crate::memory::budget::{Budget, MemoryGrant, Purpose};
@@ -128,10 +128,7 @@ impl ChunkCache {
 
     /// Whether one chunk holds all of a range.
     pub(crate) fn covers(&self, segment: SegmentId, range: &Range<u64>) -> bool {
-        self.shards
-            .of(segment)
-            .holding(segment, range.start)
-            .is_some_and(|(start, chunk)| start + chunk.length >= range.end)
+        self.shards.of(segment).covers(segment, range)
     }
 
     /// The first part of a range that only spare chunks hold, or none.
@@ -185,10 +182,18 @@ impl ChunkCache {
             return None;
         }
         let grant = self.budget.try_take(Purpose::Buffer, length)?;
+        let mut index = self.shards.of(segment);
+        // Another thread may have reserved the range meanwhile.
+        if index.covers(segment, &range) {
+            return None;
+        }
         // A search only looks at the nearest chunk, so these would hide the new one.
-        let hidden = self.shards.of(segment).remove_within(segment, &range);
+        let hidden = index.remove_within(segment, &range);
+        let fetching = self.fetching(&mut index, (segment, range.start), length, grant, kind);
+        // Freeing their memory takes a while.
+        drop(index);
         drop(hidden);
-        self.fetching((segment, range.start), length, grant, kind)
+        fetching
     }
 
     /// Like [`Self::begin`], for a checksum block of which a reader needs only a part. The block is
@@ -197,7 +202,7 @@ impl ChunkCache {
     pub(crate) fn begin_spare(self: &Arc<Self>, segment: SegmentId, start: u64, length: u64) -> Option<ChunkFetch> {
         let has_room = self.find(segment, start, start).is_none() && self.make_room(length);
         let grant = has_room.then(|| self.budget.try_take(Purpose::Spare, length)).flatten()?;
-        self.fetching((segment, start), length, grant, ChunkKind::Spare)
+        self.fetching(&mut self.shards.of(segment), (segment, start), length, grant, ChunkKind::Spare)
     }
 
     /// Caches bytes that were read from `start`, except for the parts that are cached.
@@ -228,13 +233,14 @@ impl ChunkCache {
 
     fn fetching(
         self: &Arc<Self>,
+        index: &mut ChunkIndex,
         key: (SegmentId, u64),
         length: u64,
         grant: MemoryGrant,
         kind: ChunkKind,
     ) -> Option<ChunkFetch> {
         let (sender, fetched) = watch::channel(None);
-        self.shards.of(key.0).put(key, Chunk { kind, ..Chunk::new(length, fetched, grant) })?;
+        index.put(key, Chunk { kind, ..Chunk::new(length, fetched, grant) })?;
         Some(ChunkFetch { chunks: self.clone(), key, fetched: sender, done: false })
     }
 
@@ -396,6 +402,18 @@ mod tests {
         assert_eq!((chunks.free_bytes(), chunks.shrink(100)), (200, 0));
         chunks.find(segment(1), 0, 60).unwrap();
         assert_eq!((chunks.free_bytes(), chunks.shrink(100)), (300, 100));
+    }
+
+    #[test]
+    fn threads_that_race_reserve_each_chunk_once() {
+        const CHUNKS: u64 = 100_000;
+        let chunks = ChunkCache::new(Budget::new(10 * CHUNKS, 0), 10 * CHUNKS);
+        let reserve =
+            || Vec::from_iter((0..CHUNKS).filter_map(|at| chunks.begin(segment(1), at..at + 1, ChunkKind::Stream)));
+        let reserved = std::thread::scope(|scope| {
+            [scope.spawn(reserve), scope.spawn(reserve)].map(|thread| thread.join().unwrap())
+        });
+        assert_eq!(reserved.iter().map(Vec::len).sum::<usize>() as u64, CHUNKS);
     }
 
     #[tokio::test]

@@ -151,6 +151,11 @@ impl ChunkIndex {
         (key.0 == segment && at < key.1 + chunk.length).then_some((key.1, chunk))
     }
 
+    /// Whether one chunk holds all of a range.
+    pub(super) fn covers(&self, segment: SegmentId, range: &Range<u64>) -> bool {
+        self.holding(segment, range.start).is_some_and(|(start, chunk)| start + chunk.length >= range.end)
+    }
+
     /// Records a read of the chunk `key` from `at` on, which may go on beyond its end.
     pub(super) fn note_read(&mut self, key: (SegmentId, u64), at: u64, to: u64) {
         let chunk = self.chunks.get_mut(&key).expect("the caller has found it");
