@@ -4,10 +4,13 @@
 //! Invariant: a thread that is not visible gives `None`, never the facts of another thread.
 
 use pando_client::job_names::IS_OWN_PROC;
+use pando_types::InodeId;
 use pando_vfs::{PendingSignal, SystemCall, ThreadId, ThreadInspector};
 
 /// The position of `exit_code` among the fields of `/proc/TID/stat` that follow the name.
 const EXIT_CODE_FIELD: usize = 49;
+/// The most descriptors of a thread that are searched for a file. Each takes about 10 µs.
+const DESCRIPTORS_MAX: usize = 1 << 16;
 
 /// Reads `/proc/TID`.
 pub(crate) struct ProcInspector;
@@ -50,6 +53,20 @@ impl ThreadInspector for ProcInspector {
     }
 }
 
+/// The paths of a thread's descriptors that may refer to `inode`, beginning with the first argument
+/// of its system call. It asks no file system, because another one may hang.
+pub(crate) fn descriptors_for(thread: ThreadId, inode: InodeId) -> impl Iterator<Item = String> {
+    let argument = read(thread, "syscall").and_then(|line| parse_argument(&line, 0));
+    let entries = std::fs::read_dir(format!("/proc/{}/fd", thread.0)).into_iter().flatten().flatten();
+    let numbers = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).take(DESCRIPTORS_MAX);
+    let may_refer = move |number: &i32| {
+        // Linux before 5.14 does not show the inode.
+        let is_other = |line: &str| line.strip_prefix("ino:").is_some_and(|found| found.trim().parse() != Ok(inode.0));
+        read(thread, &format!("fdinfo/{number}")).is_some_and(|facts| !facts.lines().any(is_other))
+    };
+    argument.into_iter().chain(numbers).filter(may_refer).map(move |number| format!("/proc/{}/fd/{number}", thread.0))
+}
+
 fn read(thread: ThreadId, file: &str) -> Option<String> {
     if !*IS_OWN_PROC {
         return None;
@@ -64,10 +81,8 @@ fn parse_call(line: &str) -> Option<SystemCall> {
     if line.starts_with("running") {
         return Some(SystemCall::NotAsleep);
     }
-    let mut words = line.split(' ');
-    let number: libc::c_long = words.next()?.parse().ok()?;
-    let command = words.nth(1).and_then(|word| i32::from_str_radix(word.trim_start_matches("0x"), 16).ok());
-    let is_ofd = matches!(command, Some(libc::F_OFD_GETLK | libc::F_OFD_SETLK | libc::F_OFD_SETLKW));
+    let number: libc::c_long = line.split(' ').next()?.parse().ok()?;
+    let is_ofd = matches!(parse_argument(line, 1), Some(libc::F_OFD_GETLK | libc::F_OFD_SETLK | libc::F_OFD_SETLKW));
     Some(match number {
         libc::SYS_fcntl if is_ofd => SystemCall::OfdLock,
         libc::SYS_read | libc::SYS_pread64 | libc::SYS_readv | libc::SYS_preadv | libc::SYS_preadv2 => SystemCall::Read,
@@ -79,6 +94,10 @@ fn parse_call(line: &str) -> Option<SystemCall> {
         38 => SystemCall::Rename,
         _ => SystemCall::Other,
     })
+}
+
+fn parse_argument(line: &str, position: usize) -> Option<i32> {
+    i32::from_str_radix(line.split(' ').nth(1 + position)?.trim_start_matches("0x"), 16).ok()
 }
 
 /// Parses `/proc/TID/status`.

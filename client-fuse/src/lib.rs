@@ -14,6 +14,7 @@ mod gate;
 mod guest;
 mod held_requests;
 mod host_memory;
+mod kernel_size;
 mod limits;
 mod mount;
 mod mount_options;

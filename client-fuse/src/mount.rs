@@ -25,6 +25,7 @@ use crate::calling_process::ProcInspector;
 use crate::error::MountError;
 use crate::features::{Negotiation, allowed_features, drops_absent_names, has_selinux, stack_depth};
 use crate::host_memory::{self, ReadAhead};
+use crate::kernel_size::OwnMount;
 use crate::mount_options::{MountOptions, Restriction, fuser_config};
 use crate::notifier::DeviceNotifier;
 use crate::take_over::{InheritedMount, KernelConnection, PausedMount};
@@ -104,7 +105,7 @@ pub async fn take_over(
     }
     let adapter = Adapter::new(fs, negotiation, Handle::current());
     let session = inherited.session(adapter.clone(), fuser_config(&options)).map_err(failed)?;
-    let device = connect_device(&adapter, &session, root).map_err(failed)?;
+    let device = connect_device(&adapter, &session, &inherited.connection, path).map_err(failed)?;
     inherited.restore(&adapter).await.map_err(failed)?;
     serve(adapter, session, device, inherited.connection, path, &options).map_err(failed)
 }
@@ -156,9 +157,9 @@ fn start(
     let config = VfsConfig { passthrough, ..vfs_config(root, staged, options) };
     let adapter = Adapter::new(Vfs::new(client, config, Some(Arc::new(ProcInspector))), negotiation, runtime);
     let session = open_session(adapter.clone(), &path, fuser_config(options)).map_err(refused)?;
-    let device = connect_device(&adapter, &session, root).map_err(refused)?;
     let offer = *adapter.offer.get().expect("a session begins with FUSE_INIT");
     let connection = KernelConnection { root, offer, negotiation, device_number: mount_table::fuse_device(&path) };
+    let device = connect_device(&adapter, &session, &connection, &path).map_err(refused)?;
     serve(adapter, session, device, connection, &path, options).map_err(refused)
 }
 
@@ -185,14 +186,23 @@ fn vfs_config(root: InodeId, staged: Vec<InodeId>, options: &MountOptions) -> Vf
 }
 
 /// Lets the file system send notifications and register backing files. Returns the device.
-fn connect_device(adapter: &Adapter, session: &Session<Adapter>, root: InodeId) -> io::Result<Arc<File>> {
+fn connect_device(
+    adapter: &Adapter,
+    session: &Session<Adapter>,
+    connection: &KernelConnection,
+    point: &Path,
+) -> io::Result<Arc<File>> {
     let device = File::from(session.as_fd().try_clone_to_owned()?);
     let shared = Arc::new(device.try_clone()?);
     let mut waiting_threads = None;
     if adapter.fs.client().mount_state().is_enabled() {
         waiting_threads = Some(WaitingThreads::start([session.as_fd().as_raw_fd(), device.as_raw_fd()])?);
     }
-    adapter.fs.set_notifier(Arc::new(DeviceNotifier { notifier: session.notifier(), device, root, waiting_threads }));
+    let device_number = connection.device_number.clone().unwrap_or_default();
+    let own_mount = OwnMount { point: point.to_owned(), device_number };
+    let notifier =
+        DeviceNotifier { notifier: session.notifier(), device, root: connection.root, own_mount, waiting_threads };
+    adapter.fs.set_notifier(Arc::new(notifier));
     adapter.backings.device.get_or_init(|| shared.clone());
     Ok(shared)
 }

@@ -9,8 +9,9 @@ use std::os::fd::AsRawFd;
 use fuser::{INodeNo, Notifier};
 use nix::errno::Errno;
 use pando_types::InodeId;
-use pando_vfs::{KERNEL_ROOT, KernelNotifier};
+use pando_vfs::{KERNEL_ROOT, KernelNotifier, ShrunkFile};
 
+use crate::kernel_size::OwnMount;
 use crate::waiting_threads::WaitingThreads;
 
 /// `FUSE_NOTIFY_INVAL_INODE` (linux/fuse.h).
@@ -31,6 +32,7 @@ pub(crate) struct DeviceNotifier {
     pub(crate) device: File,
     /// The directory that is mounted.
     pub(crate) root: InodeId,
+    pub(crate) own_mount: OwnMount,
     /// Set if another process may take the mount over.
     pub(crate) waiting_threads: Option<WaitingThreads>,
 }
@@ -111,6 +113,12 @@ impl KernelNotifier for DeviceNotifier {
         let written = Errno::result(unsafe { libc::writev(self.device.as_raw_fd(), parts.as_ptr(), 2) });
         if written != Err(Errno::EFAULT) {
             tracing::debug!(?written, "the kernel's size of a file could not be raised");
+        }
+    }
+
+    fn lower_size(&self, shrunk: ShrunkFile) {
+        if let Err(error) = self.own_mount.lower_size(shrunk) {
+            tracing::debug!(%error, "the kernel's size of a file could not be lowered");
         }
     }
 

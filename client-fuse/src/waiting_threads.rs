@@ -31,7 +31,7 @@ impl WaitingThreads {
         let (sender, queue) = mpsc::sync_channel::<Work>(QUEUE_MAX);
         let pool = tokio::runtime::Builder::new_current_thread().thread_name("pando-notify").build()?;
         std::thread::Builder::new().name("pando-notify".into()).spawn(move || {
-            if let Err(error) = leave_descriptor_table(devices) {
+            if let Err(error) = kept_descriptors(devices).and_then(leave_descriptor_table) {
                 tracing::error!(%error, "close_range(2) is refused, so this mount may hang after a crash");
             }
             // A thread shares the table and the signal mask of the one that starts it.
@@ -48,17 +48,31 @@ impl WaitingThreads {
     }
 }
 
-fn leave_descriptor_table(devices: [RawFd; 2]) -> io::Result<()> {
-    // A handler writes to a descriptor, so a signal that ran it on this thread would be lost.
-    let mut blocked = SigSet::all();
-    [Signal::SIGSEGV, Signal::SIGBUS].into_iter().for_each(|fault| blocked.remove(fault));
-    blocked.thread_block()?;
+/// Runs `work` on a new thread that has not even the device, and waits for it. SIGKILL ends that
+/// wait.
+pub(crate) fn run_without_descriptors(work: impl FnOnce() -> io::Result<()> + Send) -> io::Result<()> {
+    let run = || leave_descriptor_table(Vec::new()).and_then(|()| work());
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().name("pando-stat".into()).spawn_scoped(scope, run)?;
+        thread.join().expect("system calls do not panic")
+    })
+}
+
+fn kept_descriptors(devices: [RawFd; 2]) -> io::Result<Vec<u32>> {
     let mut kept = Vec::from(devices.map(RawFd::cast_unsigned));
     for entry in fs::read_dir("/proc/self/fd")?.flatten() {
         if fs::read_link(entry.path()).is_ok_and(|target| KEPT_FILES.iter().any(|kept| target.as_os_str() == *kept)) {
             kept.extend(entry.file_name().to_string_lossy().parse::<u32>());
         }
     }
+    Ok(kept)
+}
+
+fn leave_descriptor_table(mut kept: Vec<u32>) -> io::Result<()> {
+    // A handler writes to a descriptor, so a signal that ran it on this thread would be lost.
+    let mut blocked = SigSet::all();
+    [Signal::SIGSEGV, Signal::SIGBUS].into_iter().for_each(|fault| blocked.remove(fault));
+    blocked.thread_block()?;
     kept.sort_unstable();
     let mut first = 0;
     for descriptor in kept.into_iter().chain([u32::MAX]) {

@@ -99,8 +99,9 @@ pub const LAYERS: &[Layer] = &[
             "gate held_requests host_memory mount_table passthrough reply warnings",
             "resident_buffers unanswered",
             "features",
-            "calling_process convert error fusermount limits mount_options notifier",
-            "waiting_threads",
+            "convert error fusermount limits mount_options notifier",
+            "kernel_size",
+            "calling_process waiting_threads",
         ],
     },
     Layer {

@@ -10,8 +10,8 @@ use pando_metaserver::{Config, MetadataServer};
 use pando_types::command::{AttrChange, Create, NewNode, RenameMode};
 use pando_types::{Errno, FileName, FsError, InodeId};
 use pando_vfs::{
-    CreateArgs, KernelNotifier, KernelRequest, KernelRequestHeader, LEASE_TTL, PendingSignal, SystemCall, ThreadId,
-    ThreadInspector, Vfs, VfsConfig, WriteArgs, XattrReply,
+    CreateArgs, KernelNotifier, KernelRequest, KernelRequestHeader, LEASE_TTL, PendingSignal, ShrunkFile, SystemCall,
+    ThreadId, ThreadInspector, Vfs, VfsConfig, WriteArgs, XattrReply,
 };
 use tempfile::TempDir;
 
@@ -158,6 +158,7 @@ pub async fn with_server_use<T>(call: impl Future<Output = T>) -> (T, bool) {
 pub struct FakeKernel {
     attribute_drops: AtomicU64,
     notifications: Mutex<Vec<String>>,
+    pub lowered_sizes: Mutex<Vec<u64>>,
     /// Dropping pages waits for this lock.
     pub page_lock: tokio::sync::Mutex<()>,
     pub drop_began: tokio::sync::Notify,
@@ -196,6 +197,10 @@ impl KernelNotifier for FakeKernel {
 
     fn raise_size(&self, _: InodeId, size: u64) {
         self.record(format!("size {size}"));
+    }
+
+    fn lower_size(&self, shrunk: ShrunkFile) {
+        self.lowered_sizes.lock().unwrap().push(shrunk.size);
     }
 
     fn expire_name(&self, _: InodeId, _: &[u8]) {}

@@ -158,3 +158,20 @@ async fn size_from_before_a_truncation_on_this_mount_is_not_set() {
     assert_eq!(notifications(&mount), "drop from 0");
     mount.stop().await;
 }
+
+#[tokio::test]
+async fn size_is_lowered_once_and_only_after_a_remote_truncation() {
+    let mount = Fixture::start().await;
+    let (file, handle) = open(&mount, "x", libc::O_RDWR).await;
+    let caller = mount.thread(5);
+    truncate(&mount, file, 80).await;
+    caller.getattr(file, Some(handle)).await.unwrap();
+    mount.set_size(file, 50).await;
+    // The kernel may ignore this reply too.
+    caller.getattr(file, None).await.unwrap();
+    for _ in 0..2 {
+        caller.getattr(file, Some(handle)).await.unwrap();
+    }
+    assert_eq!(*mount.kernel.lowered_sizes.lock().unwrap(), [50]);
+    mount.stop().await;
+}

@@ -8,6 +8,7 @@
 //! - A record is only a hint, but it is never older than the kernel's own copy.
 
 pub(crate) mod saved;
+mod shrinks;
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -23,6 +24,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::calling_thread::ThreadId;
 use saved::{KernelSecond, UnrestoredInodes};
+use shrinks::Shrinks;
 
 /// Extended attributes that are nearly always absent, and that the kernel itself reads at every
 /// exec, permission check or truncation.
@@ -52,6 +54,7 @@ struct KernelInode {
     size: u64,
     /// The kernel was sent a smaller size before, and may have ignored the later one.
     has_grown: bool,
+    shrinks: Shrinks,
     mtime: Timestamp,
     version: u64,
     /// When the server last reported each attribute of [`ASKED_BY_KERNEL`] absent.
@@ -118,6 +121,7 @@ impl KernelInode {
             looked_up: Moment::FIRST,
             size: 0,
             has_grown: false,
+            shrinks: Shrinks::default(),
             mtime: Timestamp(0),
             version: 0,
             absent: [None; 3],
@@ -133,6 +137,7 @@ impl KernelInode {
 
     fn note(&mut self, attr: &Attr) {
         self.has_grown |= self.lookups > 0 && attr.size > self.size;
+        self.shrinks.note_size(attr.size);
         if self.owner != attr.uid {
             self.former_owner = Some(self.owner);
             self.owner = attr.uid;

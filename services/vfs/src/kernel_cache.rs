@@ -27,7 +27,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, oneshot, watch};
 
-use crate::calling_thread::CallingThreads;
+use crate::calling_thread::{CallingThreads, ThreadId};
 use crate::directory_names::DirectoryNames;
 use crate::inodes::Inodes;
 use crate::limits::PAGE_LOCK_POLL_INTERVAL;
@@ -55,6 +55,16 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(1);
 /// The most inodes in one prune notification.
 const PRUNE_BATCH_MAX: usize = 1024;
 
+/// An open file for which the kernel may have too large a size.
+#[derive(Debug, Clone, Copy)]
+pub struct ShrunkFile {
+    pub inode: InodeId,
+    pub fuse_generation: u64,
+    pub size: u64,
+    /// A thread that has the file open.
+    pub caller: Option<ThreadId>,
+}
+
 /// Sends notifications to the kernel. The front end implements it.
 pub trait KernelNotifier: Send + Sync {
     /// Invalidates the attributes of an inode. Must not wait for requests in progress.
@@ -65,6 +75,8 @@ pub trait KernelNotifier: Send + Sync {
     fn drop_range(&self, inode: InodeId, offset: u64, length: u64);
     /// Makes a file's size at least `size`, which is above 0. Waits for reads in progress.
     fn raise_size(&self, inode: InodeId, size: u64);
+    /// Makes the kernel take a file's smaller size, or a newer one. Waits for a request of its own.
+    fn lower_size(&self, shrunk: ShrunkFile);
     /// Makes the kernel look a name up again at its next use. Waits for requests that change the
     /// directory. Called only if the kernel has the feature `expire_only`.
     fn expire_name(&self, parent: InodeId, name: &[u8]);
@@ -259,6 +271,10 @@ impl KernelCache {
 
     pub(crate) async fn raise_size(&self, inode: InodeId, size: u64) {
         self.blocking(move |kernel| kernel.raise_size(inode, size)).await;
+    }
+
+    pub(crate) async fn lower_size(&self, shrunk: ShrunkFile) {
+        self.blocking(move |kernel| kernel.lower_size(shrunk)).await;
     }
 
     async fn blocking(&self, notify: impl FnOnce(&dyn KernelNotifier) + Send + 'static) {
@@ -506,6 +522,8 @@ mod tests {
         fn drop_range(&self, _inode: InodeId, _offset: u64, _length: u64) {}
 
         fn raise_size(&self, _inode: InodeId, _size: u64) {}
+
+        fn lower_size(&self, _shrunk: ShrunkFile) {}
 
         fn drop_attributes(&self, inode: InodeId) {
             self.dropped.lock().unwrap().push(format!("attributes of {}", inode.0));

@@ -35,7 +35,7 @@ pub use fs::{
 pub use handles::ListedEntry;
 pub use inodes::saved::InheritedInodes;
 pub use interrupts::RequestEffect;
-pub use kernel_cache::{KernelNotifier, LEASE_TTL};
+pub use kernel_cache::{KernelNotifier, LEASE_TTL, ShrunkFile};
 pub use local_copies::LocalCopies;
 pub use open_reply::{Caching, OpenReply};
 pub use pando_attributes::MountRestarts;

@@ -1,15 +1,18 @@
 """What programs have open, cached and locked goes on, and a crash reports exactly its losses."""
 
+import ctypes
 import errno
 import fcntl
 import mmap
 import os
 import random
 import signal
+import struct
 import subprocess
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import harness
 import pytest
@@ -17,6 +20,8 @@ import pytest
 from .support import LARGE, OLD_KERNEL, errno_of, is_locked, replace
 
 BYTES = random.Random(1).randbytes(5 << 20)
+SYS_PIDFD_GETFD = 438
+FUSE_NOTIFY_INVAL_INODE = 2
 
 
 def test_readers_mappings_and_unlinked_files_go_on(mount, other, restart):
@@ -265,6 +270,62 @@ def test_seek_finds_the_end_after_another_mount_has_truncated(mount, other, has_
             mount.crash()
         os.truncate(other / "f", 50)
         assert file.seek(0, os.SEEK_END) == 50
+
+
+def drop_attributes(mount, inode):
+    """Sends the kernel a notification in the name of the mount's worker."""
+    worker = mount.serving_pid
+    links = Path(f"/proc/{worker}/fd").iterdir()
+    number = next(int(link.name) for link in links if os.readlink(link) == "/dev/fuse")
+    process = os.pidfd_open(worker)
+    device = ctypes.CDLL(None).syscall(SYS_PIDFD_GETFD, process, number, 0)
+    os.write(device, struct.pack("IiQQqq", 40, FUSE_NOTIFY_INVAL_INODE, 0, inode, -1, 0))
+    os.close(device)
+    os.close(process)
+
+
+def seek_with_ignored_reply(mount, other, access, go_on):
+    (other / "f").write_bytes(bytes(100))
+    file = os.open(mount.point / "f", access)
+    inode = os.fstat(file).st_ino
+    os.truncate(other / "f", 50)
+    mount.pause()
+    with ThreadPoolExecutor() as pool:
+        seek = pool.submit(os.lseek, file, 0, os.SEEK_END)
+        time.sleep(0.2)
+        drop_attributes(mount, inode)
+        go_on(mount)
+    os.close(file)
+    return seek.result()
+
+
+@pytest.mark.parametrize("access", [os.O_RDONLY, os.O_WRONLY, os.O_RDWR], ids=["r", "w", "rw"])
+@pytest.mark.parametrize("go_on", [harness.Mount.resume, harness.Mount.crash])
+def test_seek_finds_a_truncation_although_its_reply_is_ignored(mount, other, access, go_on):
+    assert seek_with_ignored_reply(mount, other, access, go_on) == 50
+
+
+class MountInPidNamespace(harness.Mount):
+    """Its process is `unshare`, whose child is the keeper."""
+
+    def workers(self):
+        def children(pid):
+            return Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
+
+        return [int(worker) for keeper in children(self.pid) for worker in children(keeper)]
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="a PID namespace needs root")
+def test_seek_of_an_invisible_caller_finds_a_truncation(up, other):
+    point = up.folder / f"hidden-{other.name}"
+    command = up.program.command("mount", f"{up.address}/{other.name}", point)
+    unshare = ["unshare", "--pid", "--kill-child"]
+    mount = MountInPidNamespace([*unshare, *command], up.logs / f"{point.name}.log", point)
+    mount.start()
+    try:
+        assert seek_with_ignored_reply(mount, other, os.O_RDWR, harness.Mount.resume) == 50
+    finally:
+        mount.kill()
 
 
 def test_setting_the_size_keeps_the_last_byte_of_a_mapping(mount, other):

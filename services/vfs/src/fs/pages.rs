@@ -15,6 +15,7 @@ use pando_client::Moment;
 use pando_types::{Attr, InodeId};
 
 use super::{KernelRequest, WriteArgs};
+use crate::kernel_cache::ShrunkFile;
 use crate::page_cache::CachedFile;
 
 /// The longest time that a request waits for preempted threads to run.
@@ -114,9 +115,15 @@ impl KernelRequest {
         }
     }
 
-    /// A take-over or a recall can make the kernel ignore the reply before an `lseek`. A file that
-    /// may have pages gets its size from [`Self::prepare_size`].
+    /// A take-over or a notification can make the kernel ignore the reply before an `lseek` or a
+    /// cached `read`. A file that may have pages gets a larger size from [`Self::prepare_size`].
     pub(super) async fn prepare_seek(&self, attr: &Attr, handle: u64, since: Moment) {
+        if let Some(shrink) = self.fs.inodes.unconfirmed_shrink(attr.inode) {
+            let fuse_generation = self.fs.fuse_generation(attr.inode);
+            let shrunk = ShrunkFile { inode: attr.inode, fuse_generation, size: shrink.size, caller: self.thread };
+            Box::pin(self.fs.kernel_cache.lower_size(shrunk)).await;
+            self.fs.inodes.confirm_shrink(attr.inode, shrink);
+        }
         let is_inherited = handle < self.client.mount_state().first_number();
         let may_be_ignored = is_inherited || self.client.is_written_elsewhere(attr.inode, since);
         if may_be_ignored && self.fs.pages.with(attr.inode, |file| file.has_pages) != Some(true) {
@@ -134,6 +141,7 @@ impl KernelRequest {
 
     /// Records that the kernel raises its size to `end` itself, as it does after a write.
     pub(super) fn note_extended(&self, inode: InodeId, end: u64) {
+        self.fs.inodes.note_extended(inode, end);
         self.fs.pages.with(inode, |file| {
             if end > file.size {
                 (file.size, file.resized) = (end, self.client.next_moment());

@@ -117,6 +117,9 @@ impl KernelRequest {
         }
         let result = change.await;
         if let Some(size) = size {
+            if result.is_ok() {
+                self.fs.inodes.note_truncated(inode, size);
+            }
             self.fs.pages.with(inode, |file| {
                 file.is_truncating = false;
                 if result.is_ok() {

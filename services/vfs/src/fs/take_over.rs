@@ -129,6 +129,8 @@ impl Vfs {
         match self.client.handle_attr(id) {
             Ok(attr) => {
                 self.inodes.note_setgid(&attr);
+                // The kernel may have any size.
+                self.inodes.note_extended(inode, u64::MAX);
                 if mode.read {
                     let reply = OpenReply { handle: id.0, caching: saved.caching };
                     let may_have_pages = saved.caching != Caching::DirectWriter || self.client.has_mapped_pages(id);
