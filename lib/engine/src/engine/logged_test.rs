@@ -142,3 +142,19 @@ fn search_finds_long_runs_of_small_stored_extents_page_by_page() {
     repack(&mut world, appended);
     assert!(read::small_runs_of(&world.view(), appended, 1000).unwrap().is_empty());
 }
+
+#[test]
+fn range_is_found_across_extents_only_if_they_follow_each_other_in_the_segment() {
+    let mut world = World::new();
+    let file = world.file(ROOT, "log");
+    let id = world.segment(LINE_BYTES).id.logged();
+    let pieces = vec![extent(0, 3, id, 0), extent(3, 3, id, 3), extent(6, 2, id, 8)];
+    let files = vec![FileCommit { content: CommitContent::Extents(pieces.clone()), ..no_change(file) }];
+    let commit = Commit { files, segments: vec![NewSegment { id, length: LINE_BYTES }] };
+    world.run(Command::CommitLogged(commit, LoggedObject(OBJECT.to_vec())));
+    assert_eq!(extents(&world, file), pieces);
+    let has = |part| read::has_extent(&world.view(), file, &part).unwrap();
+    assert!(has(extent(1, 5, id, 1)));
+    assert!(!has(extent(1, 6, id, 1)), "the third extent lies elsewhere");
+    assert!(!has(extent(6, 3, id, 8)), "the file ends earlier");
+}

@@ -28,10 +28,21 @@ pub fn logged_object(view: &impl View, id: SegmentId) -> Result<Option<Vec<u8>>,
     Ok(value.as_deref().map(logged::decode).transpose()?.map(<[u8]>::to_vec))
 }
 
-/// Whether a range of a file lies in one extent, at this place of its segment.
+/// Whether a range of a file lies at this place of its segment. It may span several extents,
+/// because a reader joins those that follow each other.
 pub fn has_extent(view: &impl View, inode: InodeId, part: &Extent) -> Result<bool, ReadError> {
-    let last = view.last(&extent::prefix(inode), &extent::key(inode, part.offset.saturating_add(1)))?;
-    let Some((key, value)) = last else { return Ok(false) };
-    let (_, found, _) = extent::decode(&key, &value)?;
-    Ok(found.clip(part.offset, part.end()) == Some(*part))
+    let mut at = part.offset;
+    loop {
+        let last = view.last(&extent::prefix(inode), &extent::key(inode, at.saturating_add(1)))?;
+        let Some((key, value)) = last else { return Ok(false) };
+        let (_, found, _) = extent::decode(&key, &value)?;
+        let overlap = found.clip(at, part.end());
+        if overlap.is_none() || overlap != part.clip(at, found.end()) {
+            return Ok(false);
+        }
+        at = found.end();
+        if at >= part.end() {
+            return Ok(true);
+        }
+    }
 }
