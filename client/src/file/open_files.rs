@@ -467,7 +467,9 @@ impl Files {
 
     pub(super) fn refuse_broken(&self, id: HandleId) -> Result<(), FsError> {
         if self.broken_handles.contains(&id) {
-            return Err(FsError::unavailable("this open file has lost data in a crash of the mount; open it again"));
+            return Err(FsError::unavailable(
+                "this open file has lost data, and the mount has restarted; open it again",
+            ));
         }
         Ok(())
     }

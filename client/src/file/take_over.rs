@@ -31,7 +31,7 @@ use crate::file::state::FileState;
 use crate::file::state::buffered::{ChangesHeader, RestoreContext};
 use crate::file::state::phase::{AcceptedAppend, Fencing};
 use crate::file::state::sealed::BlockStatus;
-use crate::file::state::uncommitted::{SavedReceipt, UncommittedKind, UncommittedSummary};
+use crate::file::state::uncommitted::{ALL_HANDLES, SavedReceipt, UncommittedKind, UncommittedSummary};
 use crate::file::write::upload::UploadFailure;
 use crate::segments::claims::SegmentClaim;
 
@@ -83,9 +83,9 @@ impl InheritedFile {
         if !handle.mode.write {
             return true;
         }
-        let is_refused = Some(handle.id) <= self.last_refused_handle && !handle.mode.append;
+        let is_lost = self.last_refused_handle == Some(ALL_HANDLES) && !handle.mode.append;
         match self.missing.map(|missing| missing.changes) {
-            None | Some(UncommittedKind::Nothing) => !is_refused,
+            None | Some(UncommittedKind::Nothing) => !is_lost,
             Some(UncommittedKind::Appends) => handle.mode.append,
             Some(UncommittedKind::Other) => false,
         }
@@ -227,6 +227,7 @@ impl Files {
         if let Some(fencing) = fencing {
             state.inherit_fencing(fencing);
         }
+        state.inherit_refusal(summary.last_refused_handle);
         state.touch(Instant::now());
         state.directory = summary.directory;
         // An unreported loss may concern these changes.
@@ -332,6 +333,9 @@ impl Files {
         file.with(|state| state.directory = state.directory.or(directory));
         if let Some(fencing) = inherited.fencing {
             file.with(|state| state.inherit_fencing(fencing));
+        }
+        if inherited.missing.is_none() {
+            file.with(|state| state.inherit_refusal(inherited.last_refused_handle));
         }
         self.restore_pages(&file, &mut inherited);
         for handle in &inherited.handles {

@@ -195,6 +195,23 @@ def test_synchronous_write_is_saved_when_it_returns(mount, other, flags):
     assert (other / "f").read_bytes() == LARGE
 
 
+def test_refused_replacement_keeps_its_error_and_can_begin_again(up, mount, other, restart):
+    (other / "f").write_text("old")
+    harness.run("quota", "set", "--meta", up.address, f"/{other.name}", "--bytes", "1M")
+    file = os.open(mount.point / "f", os.O_WRONLY | os.O_TRUNC)
+    errno_of(os.write, file, BYTES)
+    assert errno_of(os.fsync, file) == errno.EDQUOT
+    for _ in range(2):
+        restart(mount)
+        assert errno_of(os.pwrite, file, b"x", 0) == errno.EDQUOT
+        assert errno_of(os.fsync, file) == errno.EDQUOT
+    assert (other / "f").read_text() == "old"
+    os.ftruncate(file, 0)
+    os.pwrite(file, b"new", 0)
+    os.close(file)
+    assert (other / "f").read_text() == "new"
+
+
 def test_loss_of_an_inherited_log_does_not_stop_checkpoints(mount):
     log = os.open(mount.point / "log", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
     replace(mount)

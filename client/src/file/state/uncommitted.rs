@@ -15,9 +15,13 @@ use crate::file::handle::HandleId;
 use crate::file::receipt::{CommitReceipt, ReplyPosition};
 use crate::file::state::FileState;
 use crate::file::state::pending::PendingChange;
-use crate::file::state::phase::{CommitPhase, Setback};
+use crate::file::state::phase::{CommitPhase, Refusal, Setback};
 use crate::file::state::sealed::{BlockStatus, StoredPiece};
 use crate::segments::claims::SegmentClaim;
+
+/// Stands for the last refused handle of a file whose changes were lost for another reason than a
+/// quota.
+pub(crate) const ALL_HANDLES: HandleId = HandleId(u64::MAX);
 
 /// What a file loses if the process dies now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -80,7 +84,7 @@ impl FileState {
     pub(crate) fn uncommitted(&self) -> Option<UncommittedSummary> {
         let last_refused_handle = self.setback.map(|setback| match setback {
             Setback::Refused(refusal) => refusal.last_handle,
-            Setback::Lost => HandleId(u64::MAX),
+            Setback::Lost => ALL_HANDLES,
         });
         if self.is_clean() && last_refused_handle.is_none() {
             return None;
@@ -139,6 +143,14 @@ impl FileState {
             pieces.push(piece.as_stored()?);
         }
         Some(StoredChanges { attr: self.attr.clone(), pending: self.pending.clone(), pieces })
+    }
+
+    /// Keeps refusing the handles whose changes a quota has dropped. No record says whether those
+    /// were a replacement, so only a truncation ends this refusal.
+    pub(crate) fn inherit_refusal(&mut self, last_refused_handle: Option<HandleId>) {
+        if let Some(last_handle) = last_refused_handle.filter(|handle| *handle != ALL_HANDLES) {
+            self.setback.get_or_insert(Setback::Refused(Refusal { last_handle, was_replacing: true }));
+        }
     }
 
     /// Continues the changes of a predecessor.
