@@ -115,6 +115,8 @@ struct MountKeeper {
     outage_began: Option<Instant>,
     /// When the last successor got the device.
     worker_began: Instant,
+    /// That successor has reported an outage.
+    is_worker_waiting: bool,
     restart_at: Option<Instant>,
     stop: Option<(Signal, Instant)>,
     /// Since when it is certain that no worker will follow.
@@ -184,6 +186,7 @@ impl MountKeeper {
             outage_max: Some(scaled(WORKER_OUTAGE_MAX)),
             outage_began: None,
             worker_began: Instant::now(),
+            is_worker_waiting: false,
             restart_at: None,
             stop: None,
             closed_at: None,
@@ -251,6 +254,7 @@ impl MountKeeper {
                 }
             }
             WorkerReport::ServiceState(state) => systemd::notify(&state),
+            WorkerReport::Waiting => self.is_worker_waiting = true,
             WorkerReport::Checked => {}
         }
     }
@@ -283,8 +287,10 @@ impl MountKeeper {
         self.follow_log();
         let now = Instant::now();
         let was_stable = matches!(phase, WorkerPhase::Serving { since } if now - since >= WORKER_STABLE_TIME);
+        // A worker of release 0.3.0 does not report that it waits.
+        let has_lived_long = now - self.worker_began > scaled(WORKER_OUTAGE_MAX) / 3;
         // It has waited for the servers, so this is no crash loop.
-        let has_waited = phase == WorkerPhase::Starting && now - self.worker_began > scaled(WORKER_OUTAGE_MAX) / 3;
+        let has_waited = phase == WorkerPhase::Starting && (self.is_worker_waiting || has_lived_long);
         if was_stable || has_waited || phase == WorkerPhase::HandedOver || self.outage_began.is_none() {
             self.outage_began = Some(now);
         }
@@ -374,6 +380,7 @@ impl MountKeeper {
         self.unreaped.insert(worker.pid, AfterExit::Nothing);
         self.worker = Some(worker);
         self.worker_began = Instant::now();
+        self.is_worker_waiting = false;
         self.restart_at = None;
     }
 

@@ -56,6 +56,8 @@ pub enum WorkerReport {
     Detached(OsString),
     /// For systemd, which listens only to the main process of a unit.
     ServiceState(String),
+    /// A successor waits for the servers or the store.
+    Waiting,
 }
 
 /// The facts of a mount that never change.

@@ -149,6 +149,7 @@ impl Succession {
         };
         let mount =
             InheritedMount::open(self.details.connection, device, state, MountRestarts { crashes, replacements })?;
+        mount.state.on_outage(|| keeper_link::report(&WorkerReport::Waiting, &[]));
         let cache_need = if self.must_check { CacheNeed::Required } else { CacheNeed::Optional };
         Ok(Inheritance { mount, cluster: self.mount.cluster, log: self.log, cache_need })
     }

@@ -19,8 +19,8 @@ use std::cell::Cell;
 use std::collections::HashMap;
 use std::fs::File;
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use nix::sys::memfd::{MFdFlags, memfd_create};
@@ -129,6 +129,7 @@ struct SharedState {
     dropped: Mutex<Vec<CellOffset>>,
     /// It ends under the lock of `dropped`.
     is_taking_over: AtomicBool,
+    on_outage: OnceLock<fn()>,
     buffers: WriteBuffers,
     crash_point: CrashPoint,
 }
@@ -194,6 +195,7 @@ impl MountState {
             inherited: Mutex::new(inherited),
             dropped: Mutex::default(),
             is_taking_over: AtomicBool::new(predecessors > 0),
+            on_outage: OnceLock::new(),
             buffers,
             crash_point: CrashPoint::of_process(predecessors),
         };
@@ -225,7 +227,14 @@ impl MountState {
 
     /// This process has lived to wait for an outage, so its death is no sign of a crash loop.
     pub(crate) fn end_crash_loop(&self) {
-        self.shared.iter().for_each(|shared| shared.arena.end_crash_loop());
+        let Some(shared) = &self.shared else { return };
+        shared.arena.end_crash_loop();
+        shared.on_outage.get().inspect(|report| report());
+    }
+
+    /// Has `report` called when a successor begins to wait for an outage.
+    pub fn on_outage(&self, report: fn()) {
+        self.shared.iter().for_each(|shared| _ = shared.on_outage.set(report));
     }
 
     /// The same state, for the records and buffers of a file's writes. Most other files then use

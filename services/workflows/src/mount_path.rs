@@ -106,7 +106,9 @@ impl MountPath {
 /// Refuses a path outside a mount, where data would land on a local disk. The path need not exist.
 pub fn must_be_mounted(path: &Path) -> Result<()> {
     let path = std::path::absolute(path).context("find", path)?;
-    let existing = path.ancestors().find(|ancestor| ancestor.exists()).unwrap_or(&path);
+    // A dead mount counts, so that its error is reported.
+    let exists = |path: &&Path| path.try_exists().unwrap_or_else(|error| error.kind() == io::ErrorKind::NotConnected);
+    let existing = path.ancestors().find(exists).unwrap_or(&path);
     from_mount(attributes::read(existing, PandoAttribute::Origin.name()), &path).map(drop)
 }
 

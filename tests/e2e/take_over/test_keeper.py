@@ -174,6 +174,30 @@ def test_callers_get_an_error_if_no_worker_can_start(start, is_forced):
         assert waiting.result(30) == errno.ENOTCONN
     assert mount.wait() == 1
     assert errno_of(os.listdir, mount.point) == (None if is_forced else errno.ENOTCONN)
+    begun = attempt("checkpoint", "begin", mount.point / "run/step-1")
+    assert ("is not in a mount" if is_forced else "not connected") in begun.stderr
+
+
+def test_kills_of_workers_that_wait_for_an_outage_never_end_the_mount(up, start, other):
+    # The keeper then gives up after 15 s.
+    mount = start(env={"PANDO_TIME_SCALE": "3"})
+
+    def kill_and_await_next_report():
+        reports = mount.output().count("waited for")
+        os.kill(mount.serving_pid, signal.SIGKILL)
+        harness.wait_until("a wait", lambda: mount.output().count("waited for") > reports)
+        time.sleep(0.2)
+
+    with open(mount.point / "f", "wb", buffering=0) as file:
+        file.write(b"kept")
+        up.process.pause()
+        try:
+            end = time.monotonic() + 20
+            while time.monotonic() < end:
+                kill_and_await_next_report()
+        finally:
+            up.process.resume()
+    assert (other / "f").read_text() == "kept"
 
 
 def test_kills_at_each_moment_of_a_take_over_lose_nothing(mount, other):
