@@ -77,11 +77,7 @@ pub async fn inject(job: &Job) {
     let world = &job.world;
     let random = &world.random;
     if random.one_in(2) {
-        let lost = random.below(10);
-        // A lost message can cut a mount off for the whole term of a delegation.
-        let must_stay_in_reach = job.scenario.publishes_elsewhere && !job.scenario.forbids_async_close;
-        let lost = if must_stay_in_reach { 0 } else { lost };
-        world.net.set(Rates { lost, repeated: 0, late: random.below(30) });
+        world.net.set(Rates { lost: random.below(10), repeated: 0, late: random.below(30) });
     }
     for _ in 0..job.scenario.rounds {
         job.pause().await;
