@@ -66,50 +66,58 @@ impl PartRecords {
         if self.open_page.as_mut().is_some_and(|(page, _)| state.take_change_within(page)) {
             return;
         }
-        let changed = state.take_changed_parts();
-        let only_key = if let [key] = changed[..] { Some(key) } else { None };
-        if let Some((page, holds)) = self.open_page.take() {
-            let key = PartKey::Page(page.number);
-            if changed.contains(&key) {
-                self.outdated_page = Some(holds);
-            } else {
-                self.add(mount_state, inode, key, ChangePart::Page(page), holds);
-            }
+        if let Some(only_page) = state.take_only_page() {
+            let only_key = PartKey::Page(only_page.0.number);
+            self.close_page(mount_state, inode, &[only_key]);
+            self.open_page = Some(only_page);
+            return self.remove(only_key);
         }
+        let changed = state.take_changed_parts();
+        self.close_page(mount_state, inode, &changed);
         for key in changed {
-            let old = match state.part(key) {
-                PartUpdate::Removed => self.current.remove(&key),
+            match state.part(key) {
+                PartUpdate::Removed => self.remove(key),
                 PartUpdate::Private => {
                     self.private_count += 1;
-                    self.current.insert(key, None)
-                }
-                PartUpdate::Shared(ChangePart::Page(page), holds) if only_key == Some(key) => {
-                    self.open_page = Some((page, holds));
-                    self.current.remove(&key)
+                    let old = self.current.insert(key, None);
+                    self.retire(old);
                 }
                 PartUpdate::Shared(part, holds) => self.add(mount_state, inode, key, part, holds),
-            };
-            match old {
-                Some(Some(old)) => self.outdated.push(old),
-                Some(None) => self.private_count -= 1,
-                None => {}
             }
         }
     }
 
-    /// Returns the entry that it replaces.
-    fn add(
-        &mut self,
-        mount_state: &MountState,
-        inode: InodeId,
-        key: PartKey,
-        part: ChangePart,
-        holds: PartHolds,
-    ) -> Option<Option<PartRecord>> {
+    /// Gives the open page a record of its own, unless it has changed.
+    fn close_page(&mut self, mount_state: &MountState, inode: InodeId, changed: &[PartKey]) {
+        let Some((page, holds)) = self.open_page.take() else { return };
+        let key = PartKey::Page(page.number);
+        if changed.contains(&key) {
+            self.outdated_page = Some(holds);
+        } else {
+            self.add(mount_state, inode, key, ChangePart::Page(page), holds);
+        }
+    }
+
+    fn add(&mut self, mount_state: &MountState, inode: InodeId, key: PartKey, part: ChangePart, holds: PartHolds) {
         let number = self.next_number;
         self.next_number += 1;
         let record = mount_state.add(|| SavedPart { inode, number, part });
-        self.current.insert(key, Some(PartRecord { number, record, _holds: holds }))
+        let old = self.current.insert(key, Some(PartRecord { number, record, _holds: holds }));
+        self.retire(old);
+    }
+
+    fn remove(&mut self, key: PartKey) {
+        let old = self.current.remove(&key);
+        self.retire(old);
+    }
+
+    /// Takes what has left `current`.
+    fn retire(&mut self, old: Option<Option<PartRecord>>) {
+        match old {
+            Some(Some(old)) => self.outdated.push(old),
+            Some(None) => self.private_count -= 1,
+            None => {}
+        }
     }
 
     /// Keeps the valid records of a predecessor until this process has saved its own.

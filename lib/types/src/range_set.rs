@@ -51,18 +51,21 @@ impl RangeSet {
 
     /// Removes `[from, to)`.
     pub fn remove(&mut self, from: u64, to: u64) {
-        while let Some((&s, &e)) = self.ranges.range(..to).next_back() {
-            if e <= from || from >= to {
-                break;
-            }
-            self.ranges.remove(&s);
-            self.bytes -= e - s;
-            for (start, end) in [(s, e.min(from)), (s.max(to), e)] {
-                if start < end {
-                    self.ranges.insert(start, end);
-                    self.bytes += end - start;
-                }
-            }
+        if from >= to {
+            return;
+        }
+        let mut last_end = 0;
+        if let Some((_, end)) = self.ranges.range_mut(..from).next_back().filter(|(_, end)| **end > from) {
+            last_end = std::mem::replace(end, from);
+            self.bytes -= last_end - from;
+        }
+        for (start, end) in self.ranges.extract_if(from..to, |_, _| true) {
+            last_end = end;
+            self.bytes -= end - start;
+        }
+        if last_end > to {
+            self.ranges.insert(to, last_end);
+            self.bytes += last_end - to;
         }
     }
 
@@ -106,7 +109,7 @@ impl RangeSet {
 
     /// Whether all of `[from, to)` is in the set.
     pub fn contains(&self, from: u64, to: u64) -> bool {
-        from >= to || self.end_of(from).is_some_and(|end| end >= to)
+        from >= to || (to - from <= self.bytes && self.end_of(from).is_some_and(|end| end >= to))
     }
 
     /// Whether any byte of `[from, to)` is in the set.
@@ -187,6 +190,7 @@ mod tests {
                 for (at, is_member) in reference.iter().enumerate() {
                     assert_eq!(set.end_of(at as u64).is_some(), *is_member, "{at} in {ranges:?}");
                 }
+                assert_eq!(set.contains(20, 30), reference[20..30].iter().all(|is_member| *is_member));
                 let next = (from + 1..64).find(|&i| reference[i] && !reference[i - 1]);
                 assert_eq!(set.next_start(from as u64), next.map(|n| n as u64));
                 let within = Vec::from_iter(set.within(20, 40).flat_map(|(start, end)| start..end));

@@ -80,9 +80,18 @@ pub(crate) struct BufferedRun {
 
 /// What must stay while a record names it.
 #[derive(Default)]
-pub(crate) struct PartHolds {
-    _cells: Vec<CellHold>,
-    _block: Option<Arc<SealedBlock>>,
+pub(crate) enum PartHolds {
+    #[default]
+    Nothing,
+    Page {
+        _cell: CellHold,
+    },
+    Buffers {
+        _cells: Box<[CellHold]>,
+    },
+    Segment {
+        _block: Arc<SealedBlock>,
+    },
 }
 
 /// A part after a step.
@@ -120,6 +129,17 @@ impl FileState {
         !self.dirty.changed.is_empty() || !self.sealed.changed.is_empty()
     }
 
+    /// Takes the changed parts, if they are a single page that outlives this process.
+    pub(crate) fn take_only_page(&mut self) -> Option<(PagePart, PartHolds)> {
+        let [number] = self.dirty.changed[..] else { return None };
+        if !self.sealed.changed.is_empty() {
+            return None;
+        }
+        let taken = self.part_of_page(number, self.dirty.page(number)?)?;
+        self.dirty.changed.clear();
+        Some(taken)
+    }
+
     /// Brings a part up to date, if the only change is within its page and its buffer.
     pub(crate) fn take_change_within(&mut self, part: &mut PagePart) -> bool {
         if self.dirty.changed != [part.number] || !self.sealed.changed.is_empty() {
@@ -129,8 +149,7 @@ impl FileState {
             return false;
         };
         part.length = page.data.len();
-        part.written.clear();
-        part.written.extend(self.dirty.written_in(part.number));
+        self.dirty.list_written(part.number, page, &mut part.written);
         self.dirty.changed.clear();
         true
     }
@@ -150,7 +169,10 @@ impl FileState {
 
     pub(crate) fn part(&self, key: PartKey) -> PartUpdate {
         let shared = match key {
-            PartKey::Page(number) => self.dirty.page(number).map(|page| self.part_of_page(number, page)),
+            PartKey::Page(number) => {
+                let part = self.dirty.page(number).map(|page| self.part_of_page(number, page));
+                part.map(|part| part.map(|(page, holds)| (ChangePart::Page(page), holds)))
+            }
             PartKey::Block(sequence) => {
                 let pieces = self.sealed.pieces_of(sequence);
                 pieces.first().map(|first| part_of_block(&first.block, &pieces))
@@ -163,12 +185,13 @@ impl FileState {
         }
     }
 
-    fn part_of_page(&self, number: u64, page: &Page) -> Option<(ChangePart, PartHolds)> {
+    fn part_of_page(&self, number: u64, page: &Page) -> Option<(PagePart, PartHolds)> {
         let cell = page.data.hold()?;
-        let written = self.dirty.written_in(number).collect();
+        let mut written = Vec::with_capacity(1);
+        self.dirty.list_written(number, page, &mut written);
         let length = page.data.len();
-        let part = ChangePart::Page(PagePart { number, start: page.start, cell: cell.address(), length, written });
-        Some((part, PartHolds { _cells: vec![cell], _block: None }))
+        let part = PagePart { number, start: page.start, cell: cell.address(), length, written };
+        Some((part, PartHolds::Page { _cell: cell }))
     }
 
     /// `None` if a successor has nothing to continue.
@@ -242,7 +265,7 @@ impl FileState {
             let is_spilled = matches!(part, ChangePart::SpilledBlock(_));
             match part {
                 ChangePart::Page(PagePart { number, start, cell, length, written }) => {
-                    let page = Page { start, data: context.buffers.inherit(cell, length)? };
+                    let page = Page { start, data: context.buffers.inherit(cell, length)?, has_gaps: true };
                     self.dirty.inherit(number, page, &written, context.budget);
                 }
                 ChangePart::BufferedBlock { sequence, runs } => {
@@ -282,14 +305,14 @@ fn part_of_block(block: &Arc<SealedBlock>, pieces: &[&BlockPiece]) -> Option<(Ch
     });
     if is_in_memory {
         let part = ChangePart::BufferedBlock { sequence: block.sequence, runs };
-        return (!is_private).then_some((part, PartHolds { _cells: cells, _block: None }));
+        return (!is_private).then_some((part, PartHolds::Buffers { _cells: cells.into() }));
     }
     // In this order: an upload may end meanwhile, and only then changes the location.
     let is_stored = block.status() == BlockStatus::Stored;
     let location = block.location().expect("a block is in memory or in a segment");
     let stored = pieces.iter().map(|piece| piece.stored_at(location)).collect();
     let part = if is_stored { ChangePart::StoredBlock(stored) } else { ChangePart::SpilledBlock(stored) };
-    Some((part, PartHolds { _cells: Vec::new(), _block: Some(block.clone()) }))
+    Some((part, PartHolds::Segment { _block: block.clone() }))
 }
 
 /// Makes a block of what is left of a predecessor's.

@@ -56,6 +56,8 @@ pub(crate) fn block_of(offset: u64, large_from: u64) -> (u64, u64) {
 pub(super) struct Page {
     pub(super) start: u64,
     pub(super) data: WriteBuffer,
+    /// If false, all of `data` is written, which saves a search for its ranges.
+    pub(super) has_gaps: bool,
 }
 
 /// The dirty pages of one file.
@@ -124,7 +126,9 @@ impl DirtyMap {
             let page = self.pages.entry(part.page).or_insert_with(|| Page {
                 start: part.from,
                 data: self.buffers.take(capacity(part.from, part.to) as usize),
+                has_gaps: false,
             });
+            page.has_gaps |= part.from > page.end() || part.to < page.start;
             if !page.has_room(&part) {
                 let base = part.page * PAGE_BYTES;
                 let written = self.written.within(base, base + PAGE_BYTES).map(|(from, to)| (from - base, to - base));
@@ -151,23 +155,14 @@ impl DirtyMap {
         }
         self.written.remove(from, to);
         let last = if to == u64::MAX { u64::MAX } else { to.div_ceil(PAGE_BYTES) };
-        for page in Vec::from_iter(self.pages.range(from / PAGE_BYTES..last).map(|(&page, _)| page)) {
-            self.changed.push(page);
-            if !self.has_written(page) {
-                self.drop_page(page);
-            }
+        let is_emptied = |&number: &u64, page: &mut Page| {
+            page.has_gaps = true;
+            self.changed.push(number);
+            !self.written.overlaps(number * PAGE_BYTES, (number + 1).saturating_mul(PAGE_BYTES))
+        };
+        for (_, page) in self.pages.extract_if(from / PAGE_BYTES..last, is_emptied) {
+            drop(self.grant.split(page.capacity() + PAGE_OVERHEAD_BYTES));
         }
-    }
-
-    fn has_written(&self, page: u64) -> bool {
-        let (from, to) = (page * PAGE_BYTES, (page + 1).saturating_mul(PAGE_BYTES));
-        self.written.end_of(from).is_some() || self.written.next_start(from).is_some_and(|start| start < to)
-    }
-
-    fn drop_page(&mut self, page: u64) -> Option<(Page, MemoryGrant)> {
-        let page = self.pages.remove(&page)?;
-        let grant = self.grant.split(page.capacity() + PAGE_OVERHEAD_BYTES);
-        Some((page, grant))
     }
 
     /// Removes pages that begin in `[from, to)`, and returns their runs in order, with their
@@ -180,34 +175,53 @@ impl DirtyMap {
         bytes_max: u64,
         ranges_max: usize,
     ) -> (Vec<ByteRun>, MemoryGrant) {
-        let mut grant = self.grant.split(0);
-        let (mut runs, mut bytes, mut ranges) = (Vec::new(), 0, 0);
-        let first = from.div_ceil(PAGE_BYTES);
-        let last = if to == u64::MAX { u64::MAX } else { to.div_ceil(PAGE_BYTES) };
-        while let Some(page) = self.pages.range(first..last).next().map(|(&page, _)| page) {
-            let written = Vec::from_iter(self.written_in(page));
-            let in_page: u64 = written.iter().map(|(from, to)| to - from).sum();
-            if !runs.is_empty() && (bytes + in_page > bytes_max || ranges + written.len() > ranges_max) {
-                break;
-            }
-            bytes += in_page;
-            ranges += written.len();
-            let Some((content, memory)) = self.drop_page(page) else { break };
-            grant.merge(memory);
-            let base = page * PAGE_BYTES + content.start;
-            let cell = content.data.hold().map(|cell| (cell, 0));
-            let whole = ByteRun { offset: base, data: content.data.freeze(), cell };
-            self.changed.push(page);
-            for (from, to) in written {
-                self.written.remove(from, to);
-                runs.push(whole.slice((from - base) as usize, (to - base) as usize));
+        let [from, to] = [from, to].map(|offset| offset.checked_next_multiple_of(PAGE_BYTES).unwrap_or(u64::MAX));
+        let taken = self.parts_to_take(from, to, bytes_max, ranges_max);
+        let mut runs = Vec::with_capacity(taken.len());
+        let Some(last) = taken.last() else { return (runs, self.grant.split(0)) };
+        self.written.remove(from, last.page * PAGE_BYTES + last.to);
+        let pages = self.pages.extract_if(from / PAGE_BYTES..=last.page, |_, _| true);
+        let mut memory = 0;
+        for ((number, page), written) in pages.zip(taken.chunk_by(|one, other| one.page == other.page)) {
+            assert_eq!(number, written[0].page, "each page has written bytes");
+            memory += page.capacity() + PAGE_OVERHEAD_BYTES;
+            self.changed.push(number);
+            let cell = page.data.hold().map(|cell| (cell, 0));
+            let whole = ByteRun { offset: number * PAGE_BYTES + page.start, data: page.data.freeze(), cell };
+            if page.has_gaps {
+                let position = |offset: u64| (offset - page.start) as usize;
+                runs.extend(written.iter().map(|part| whole.slice(position(part.from), position(part.to))));
+            } else {
+                runs.push(whole);
             }
         }
-        (runs, grant)
+        (runs, self.grant.split(memory))
     }
 
-    pub(super) fn written_in(&self, page: u64) -> impl Iterator<Item = (u64, u64)> {
-        self.written.within(page * PAGE_BYTES, (page + 1).saturating_mul(PAGE_BYTES))
+    fn parts_to_take(&self, from: u64, to: u64, bytes_max: u64, ranges_max: usize) -> Vec<Part> {
+        let mut taken: Vec<Part> = Vec::new();
+        let mut bytes = 0;
+        for part in self.written.within(from, to).flat_map(|(from, to)| parts(from, to - from)) {
+            bytes += part.to - part.from;
+            let is_first_page = taken.first().is_none_or(|first| first.page == part.page);
+            if !is_first_page && (bytes > bytes_max || taken.len() >= ranges_max) {
+                taken.retain(|earlier| earlier.page != part.page);
+                break;
+            }
+            taken.push(part);
+        }
+        taken
+    }
+
+    /// Replaces `written` by the written ranges of a page, as file offsets.
+    pub(super) fn list_written(&self, number: u64, page: &Page, written: &mut Vec<(u64, u64)>) {
+        let base = number * PAGE_BYTES;
+        written.clear();
+        if page.has_gaps {
+            written.extend(self.written.within(base, base.saturating_add(PAGE_BYTES)));
+        } else {
+            written.push((base + page.start, base + page.end()));
+        }
     }
 
     pub(crate) fn clear(&mut self) {
@@ -238,7 +252,7 @@ impl Page {
         for (from, to) in written {
             data.put((from - start) as usize, &self.data[(from - self.start) as usize..(to - self.start) as usize]);
         }
-        Page { start, data }
+        Page { start, data, has_gaps: self.has_gaps }
     }
 }
 
@@ -252,7 +266,7 @@ struct Part {
 /// Splits a range at page boundaries.
 fn parts(offset: u64, length: u64) -> impl Iterator<Item = Part> {
     let end = offset + length;
-    let pages = offset / PAGE_BYTES..end.div_ceil(PAGE_BYTES);
+    let pages = if length == 0 { 0..0 } else { offset / PAGE_BYTES..end.div_ceil(PAGE_BYTES) };
     pages.map(move |page| {
         let base = page * PAGE_BYTES;
         Part { page, from: offset.max(base) - base, to: end.min(base + PAGE_BYTES) - base }

@@ -303,7 +303,7 @@ impl SealedMap {
     pub(crate) fn insert(&mut self, block: &Arc<SealedBlock>) {
         let mut at = 0;
         let mut joined: Option<BlockPiece> = None;
-        for run in block.runs().unwrap_or_default() {
+        block.visit_runs(0, block.length, |run, _| {
             let length = run.data.len() as u64;
             match &mut joined {
                 Some(piece) if piece.end() == run.offset => piece.length += length,
@@ -315,7 +315,7 @@ impl SealedMap {
                 }
             }
             at += length;
-        }
+        });
         if let Some(piece) = joined {
             self.put(piece);
         }
