@@ -117,8 +117,9 @@ impl KernelNotifier for DeviceNotifier {
     }
 
     fn lower_size(&self, shrunk: ShrunkFile) {
+        let inode = shrunk.inode;
         if let Err(error) = self.own_mount.lower_size(shrunk) {
-            tracing::debug!(%error, "the kernel's size of a file could not be lowered");
+            tracing::warn!(%inode, %error, "the kernel may have missed the truncation of a file for one call");
         }
     }
 

@@ -8,7 +8,7 @@
 use std::fs;
 use std::io;
 use std::os::fd::RawFd;
-use std::sync::mpsc::{self, SyncSender};
+use std::sync::mpsc::{self, Receiver, SyncSender};
 
 use nix::errno::Errno;
 use nix::sys::signal::{SigSet, Signal};
@@ -48,14 +48,15 @@ impl WaitingThreads {
     }
 }
 
-/// Runs `work` on a new thread that has not even the device, and waits for it. SIGKILL ends that
-/// wait.
-pub(crate) fn run_without_descriptors(work: impl FnOnce() -> io::Result<()> + Send) -> io::Result<()> {
-    let run = || leave_descriptor_table(Vec::new()).and_then(|()| work());
-    std::thread::scope(|scope| {
-        let thread = std::thread::Builder::new().name("pando-stat".into()).spawn_scoped(scope, run)?;
-        thread.join().expect("system calls do not panic")
-    })
+/// Runs `work` on a new thread that has not even the device, and sends its result. SIGKILL ends
+/// the wait for that.
+pub(crate) fn start_without_descriptors<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<Receiver<io::Result<T>>> {
+    let (sender, result) = mpsc::sync_channel(1);
+    let run = move || sender.send(leave_descriptor_table(Vec::new()).and_then(|()| work())).ok();
+    std::thread::Builder::new().name("pando-stat".into()).spawn(run)?;
+    Ok(result)
 }
 
 fn kept_descriptors(devices: [RawFd; 2]) -> io::Result<Vec<u32>> {

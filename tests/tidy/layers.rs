@@ -112,7 +112,7 @@ pub const LAYERS: &[Layer] = &[
             "handles listed_directories pando_attributes",
             "kernel_cache",
             "inodes interrupts page_cache",
-            "calling_thread executing_files local_copies",
+            "aliases calling_thread executing_files local_copies",
             "config directory_names limits lock_ledger open_reply",
         ],
     },

@@ -18,6 +18,7 @@ use pando_client::{Client, HandleId};
 use pando_types::{FsError, InodeId};
 use parking_lot::Mutex;
 
+use crate::aliases::Aliases;
 use crate::calling_thread::{CallingThreads, ThreadInspector};
 use crate::config::{KernelFeatures, VfsConfig};
 use crate::directory_names::DirectoryNames;
@@ -96,6 +97,7 @@ pub struct Vfs {
     databases: shared_memory::OpenDatabases,
     interrupts: Interrupts,
     abandoned: serve::AbandonedRequests,
+    aliases: Aliases,
     /// When a query about the root last timed out.
     root_timed_out: Mutex<Option<Instant>>,
     read_ahead_bytes: AtomicU64,
@@ -133,6 +135,7 @@ impl Vfs {
             databases: shared_memory::OpenDatabases::default(),
             interrupts: Interrupts::default(),
             abandoned: serve::AbandonedRequests::default(),
+            aliases: Aliases::default(),
             root_timed_out: Mutex::default(),
             read_ahead_bytes: AtomicU64::new(0),
             ticket_issuer: OnceLock::new(),

@@ -56,13 +56,15 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(1);
 const PRUNE_BATCH_MAX: usize = 1024;
 
 /// An open file for which the kernel may have too large a size.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub struct ShrunkFile {
     pub inode: InodeId,
     pub fuse_generation: u64,
     pub size: u64,
     /// A thread that has the file open.
     pub caller: Option<ThreadId>,
+    /// A name in the mount's root that leads to the file, for one lookup.
+    pub alias: String,
 }
 
 /// Sends notifications to the kernel. The front end implements it.

@@ -9,6 +9,7 @@
 //! - No request waits for a server longer than the client's retry deadline, except for a limit.
 //! - The crate reads nothing about this host, so the kernel may be that of a virtual machine.
 
+mod aliases;
 mod calling_thread;
 mod config;
 mod directory_names;

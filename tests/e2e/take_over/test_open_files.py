@@ -333,10 +333,11 @@ class MountInPidNamespace(harness.Mount):
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="a PID namespace needs root")
-def test_seek_of_an_invisible_caller_finds_a_truncation(up, other):
+@pytest.mark.parametrize("capability", ["+dac_read_search", "-dac_read_search"])
+def test_seek_of_an_invisible_caller_finds_a_truncation(up, other, capability):
     point = up.folder / f"hidden-{other.name}"
     command = up.program.command("mount", f"{up.address}/{other.name}", point)
-    unshare = ["unshare", "--pid", "--kill-child"]
+    unshare = ["setpriv", f"--bounding-set={capability}", "unshare", "--pid", "--kill-child"]
     mount = MountInPidNamespace([*unshare, *command], up.logs / f"{point.name}.log", point)
     mount.start()
     try:

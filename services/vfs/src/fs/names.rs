@@ -26,6 +26,9 @@ impl KernelRequest {
     /// Looks a name up. An absent name gives ENOENT, or a reply without attributes if the kernel
     /// may cache the absence.
     pub async fn lookup(&self, parent: InodeId, name: &[u8]) -> Result<EntryReply, FsError> {
+        if let Some(file) = self.fs.aliases.take(name) {
+            return Box::pin(self.lookup_dots(file, b".")).await;
+        }
         self.require(Need::Access(parent, EXECUTE)).await?;
         match name {
             b"." | b".." => Box::pin(self.lookup_dots(parent, name)).await,

@@ -119,9 +119,7 @@ impl KernelRequest {
     /// cached `read`. A file that may have pages gets a larger size from [`Self::prepare_size`].
     pub(super) async fn prepare_seek(&self, attr: &Attr, handle: u64, since: Moment) {
         if let Some(shrink) = self.fs.inodes.unconfirmed_shrink(attr.inode) {
-            let fuse_generation = self.fs.fuse_generation(attr.inode);
-            let shrunk = ShrunkFile { inode: attr.inode, fuse_generation, size: shrink.size, caller: self.thread };
-            Box::pin(self.fs.kernel_cache.lower_size(shrunk)).await;
+            Box::pin(self.lower_size(attr.inode, shrink.size)).await;
             self.fs.inodes.confirm_shrink(attr.inode, shrink);
         }
         let is_inherited = handle < self.client.mount_state().first_number();
@@ -129,6 +127,13 @@ impl KernelRequest {
         if may_be_ignored && self.fs.pages.with(attr.inode, |file| file.has_pages) != Some(true) {
             Box::pin(self.raise_size(attr.inode, attr.size, since)).await;
         }
+    }
+
+    async fn lower_size(&self, inode: InodeId, size: u64) {
+        let alias = self.fs.aliases.add(inode);
+        let fuse_generation = self.fs.fuse_generation(inode);
+        let shrunk = ShrunkFile { inode, fuse_generation, size, caller: self.thread, alias: alias.name.clone() };
+        self.fs.kernel_cache.lower_size(shrunk).await;
     }
 
     /// Makes the kernel's size at least `size`.
