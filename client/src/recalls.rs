@@ -91,6 +91,10 @@ impl RecallHandler for ClientRecalls {
         }
     }
 
+    fn closes_early(&self) -> bool {
+        self.files.async_close
+    }
+
     fn leases_lost(&self, is_lost: &dyn Fn(InodeId) -> bool) {
         // What was fetched ahead is checked against its lease when it is used.
         if let Some(keeper) = self.keeper.get() {

@@ -94,7 +94,7 @@ pub(crate) struct Files {
     /// One permit for each block that is copied to a new segment.
     pub(super) copies: Semaphore,
     /// Files may be committed after their close.
-    pub(super) async_close: bool,
+    pub(crate) async_close: bool,
     /// One permit for each closed file that is not committed yet.
     pub(super) closed: Arc<Semaphore>,
     pub(super) fetches: Arc<TransferWindow>,

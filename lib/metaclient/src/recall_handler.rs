@@ -34,6 +34,10 @@ pub trait RecallHandler: Send + Sync {
     fn claims_answered(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {})
     }
+    /// See [`pando_types::request::Listener::closes_early`].
+    fn closes_early(&self) -> bool {
+        false
+    }
     /// Whether this client has a file open, so that the shard must keep it without a name.
     fn is_open(&self, inode: InodeId) -> bool;
     /// All files for which [`Self::is_open`] holds.

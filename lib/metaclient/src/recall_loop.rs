@@ -111,6 +111,7 @@ impl RecallLoop {
         self.listener.keeps = connection.leases.are_enabled() && self.session.has_joined(self.shard);
         self.listener.waits = connection.outage_timeout().is_some();
         self.listener.was_cut_off = self.heard.elapsed() > ELECTION_TIME_MAX;
+        self.listener.closes_early = connection.recall_handler.current().is_some_and(|handler| handler.closes_early());
         let sent = BootInstant::now();
         let timeout = if self.has_leases { (TTL - MARGIN).saturating_sub(self.confirmed.elapsed()) } else { TTL };
         let answer = self.poll(connection, Instant::now() + timeout).await;

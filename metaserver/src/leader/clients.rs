@@ -50,6 +50,8 @@ struct Client {
     is_unheard: bool,
     /// The client is known not to wait through outages.
     gives_up: bool,
+    /// Whether it has had `--async-close`. `None` if only an earlier leader knows.
+    closes_early: Option<bool>,
     /// `None` if the client has not polled this replica, or not for a long time.
     queue: Option<RecallQueue>,
     /// The files whose locks the client must hand back. They are kept outside `queue`, because
@@ -71,7 +73,9 @@ impl Clients {
 
     /// Adds or renews a session.
     pub fn add_session(&self, session: SessionId) {
-        self.set_last_active(&mut self.table.entry(session).or_default(), Some(Instant::now()));
+        let mut client = self.table.entry(session).or_default();
+        client.closes_early.get_or_insert(false);
+        self.set_last_active(&mut client, Some(Instant::now()));
     }
 
     /// Removes a session. Its recall queue stays, because the client may still rely on its leases.
@@ -97,6 +101,17 @@ impl Clients {
 
     pub(super) fn gives_up(&self, session: SessionId) -> bool {
         self.table.get(&session).is_some_and(|client| client.gives_up)
+    }
+
+    /// A successor without the flag may still have the closed files of its predecessor.
+    pub(super) fn note_closes_early(&self, session: SessionId, closes_early: bool) {
+        if let Some(mut client) = self.table.get_mut(&session) {
+            *client.closes_early.get_or_insert(false) |= closes_early;
+        }
+    }
+
+    pub(super) fn may_close_early(&self, session: SessionId) -> bool {
+        self.table.get(&session).and_then(|client| client.closes_early).unwrap_or(true)
     }
 
     /// The version and the connection of a client, once it has contacted this replica.
@@ -300,6 +315,18 @@ mod tests {
         assert_eq!(clients.session_count(), 2);
         assert!(!clients.renew(SessionId(1)));
         assert_eq!(clients.expired(old + Duration::from_secs(30), Duration::from_secs(30)), []);
+    }
+
+    #[test]
+    fn client_may_close_early_unless_this_leader_knows_otherwise() {
+        let (clients, inherited, new) = (Clients::default(), SessionId(1), SessionId(2));
+        clients.set_sessions(&[inherited], |_| None);
+        clients.add_session(new);
+        assert!(clients.may_close_early(inherited) && !clients.may_close_early(new));
+        clients.note_closes_early(inherited, false);
+        clients.note_closes_early(new, true);
+        clients.note_closes_early(new, false);
+        assert!(!clients.may_close_early(inherited) && clients.may_close_early(new));
     }
 
     #[test]

@@ -1,8 +1,8 @@
 //! Takes a delegated directory back from its client when another client needs it.
 //!
 //! Waiting clients repeat their requests, so a new leader needs no list of them. Not here: granting
-//! a delegation (engine). Invariant: a client that polls gets [`RETURN_TIME_MAX`] to return a
-//! directory, and a silent one [`POLL_TTL`].
+//! a delegation (engine). Invariant: a client gets [`RETURN_TIME_MAX`] to return a directory if it
+//! polls or may have closed files without their data. Any other gets [`POLL_TTL`].
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -95,7 +95,8 @@ impl Leader {
                 return Ok(());
             }
             let now = Instant::now();
-            let allowed = if self.clients.is_polling(holder, now) { RETURN_TIME_MAX } else { POLL_TTL };
+            let is_awaited = self.clients.is_polling(holder, now) || self.clients.may_close_early(holder);
+            let allowed = if is_awaited { RETURN_TIME_MAX } else { POLL_TTL };
             if !has_session || self.delegation_waits.directories.record(directory, now) > allowed {
                 info!(shard = %replica.shard, %directory, session = %holder, "took back a directory that its client did not give back in time");
                 self.note_absent_client(holder, SlotMask::of([directory.slot()]));

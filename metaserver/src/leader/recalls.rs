@@ -70,6 +70,7 @@ impl Leader {
     ) -> Poll {
         self.clients.renew(session);
         self.clients.set_gives_up(session, !listener.waits);
+        self.clients.note_closes_early(session, listener.closes_early);
         if listener.was_cut_off {
             self.note_outage();
         }

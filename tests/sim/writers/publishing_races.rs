@@ -44,6 +44,7 @@ pub async fn run_all(job: &Job) {
         file_is_rewritten_after_an_early_close(job, &hasty, fault).await;
     }
     directory_is_synced_after_an_early_close(job, &hasty).await;
+    link_fails_at_an_early_close(job, &hasty).await;
 
     let options = MachineOptions { has_staging: true, ..MachineOptions::default() };
     let staging = Machine::boot(&job.world, "staging", options).await;
@@ -174,6 +175,22 @@ async fn store_fails_after_an_early_close(job: &Job, machine: &Machine, fault: F
     sleep(2 * BEYOND_A_DEADLINE).await;
     names.publish(&job.observer).await.unwrap();
     names.assert_model_is(job, NEW).await;
+}
+
+/// The cut is longer than the servers wait for other silent mounts.
+async fn link_fails_at_an_early_close(job: &Job, machine: &Machine) {
+    let Save { file, names } = begin_save(job, machine, WRITE).await;
+    machine.link.set(LinkState::Down);
+    file.close().await.unwrap();
+    let repair = async {
+        sleep(Duration::from_secs(12)).await;
+        machine.link.set(LinkState::Up);
+    };
+    let publish = async {
+        names.publish(&job.observer).await.unwrap();
+        names.assert_model_is(job, NEW).await;
+    };
+    futures::join!(repair, publish);
 }
 
 /// The directory's `fsync` and its rename fail until the store is back.

@@ -249,6 +249,9 @@ pub struct Listener {
     /// The client's polls have had no answer for longer than an election takes.
     #[serde(with = "Since::<4>")]
     pub was_cut_off: bool,
+    /// The client's `close` can return before the file's data is committed.
+    #[serde(with = "Since::<4>")]
+    pub closes_early: bool,
 }
 
 /// The leases, delegations and file locks that a shard's leader recalls from a client.
