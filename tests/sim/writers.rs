@@ -129,7 +129,10 @@ pub async fn run_scenario(name: &str, world: Arc<World>) {
         "row_requests" => return rows::count_requests(&job).await,
         "mapped_rows" => return mapped_rows::sync_in_outages(&job).await,
         "cut_mappings" => return mapped_rows::cut_during_a_sync(&job).await,
-        "inherited_mappings" => return mapped_rows::sync_after_a_take_over(&job).await,
+        "inherited_mappings" => {
+            mapped_rows::map_again_after_a_truncation(&job).await;
+            return mapped_rows::sync_after_a_take_over(&job).await;
+        }
         "mappings" => {
             let table = rows::Table::open(&job, *job.world.random.pick(&[6, 1024, 12_000])).await;
             run_under_faults(&job, job.repeat(|| mapped_rows::fill(&job, &table))).await;

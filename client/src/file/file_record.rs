@@ -47,9 +47,14 @@ impl Saved for SavedFencing {
     const KIND: StateKind = StateKind::Fencing;
 }
 
-/// See [`FileState::version_of_pages`].
-#[derive(Serialize, Deserialize)]
-pub(crate) struct SavedPages(pub(crate) InodeId, pub(crate) u64);
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SavedPages {
+    pub(crate) inode: InodeId,
+    /// See [`FileState::version_of_pages`].
+    pub(crate) version: u64,
+    /// See [`FileState::witnessed_version`].
+    pub(crate) witnessed_version: u64,
+}
 
 impl Saved for SavedPages {
     const KIND: StateKind = StateKind::MappedPages;
@@ -73,7 +78,7 @@ pub(super) struct FileRecord {
     fencing_record: StateRecord,
     fencing: Option<Fencing>,
     pages_record: StateRecord,
-    version_of_pages: Option<u64>,
+    pages: Option<SavedPages>,
     bases: BaseRecords,
     replaced: BaseRecords,
     append_record: StateRecord,
@@ -105,7 +110,7 @@ impl FileRecord {
             fencing_record: StateRecord::default(),
             fencing: None,
             pages_record: StateRecord::default(),
-            version_of_pages: None,
+            pages: None,
             append_record: StateRecord::default(),
         }
     }
@@ -129,7 +134,7 @@ impl FileRecord {
         if let fencing @ Some(_) = state.fencing_to_save() {
             self.save_fencing(fencing);
         }
-        self.save_pages(state.version_of_pages());
+        self.save_pages(state);
         let summary = state.uncommitted();
         if self.mode == RecordMode::Inherited && summary != self.summary {
             self.mode = RecordMode::Current;
@@ -179,11 +184,13 @@ impl FileRecord {
         }
     }
 
-    fn save_pages(&mut self, version: Option<u64>) {
-        if std::mem::replace(&mut self.version_of_pages, version) != version
-            && let Some(version) = version
-        {
-            self.mount_state.save(&mut self.pages_record, || SavedPages(self.inode, version));
+    fn save_pages(&mut self, state: &FileState) {
+        let Some((version, witnessed_version)) = state.version_of_pages().zip(state.witnessed_version()) else {
+            return;
+        };
+        let pages = SavedPages { inode: self.inode, version, witnessed_version };
+        if self.pages.replace(pages) != Some(pages) {
+            self.mount_state.save(&mut self.pages_record, || pages);
         }
     }
 

@@ -136,6 +136,7 @@ impl Files {
                 state.change_page_base(copy.range(), PageBase::Copied(copy));
             });
         }
+        self.note_pages_read(&file, range);
         Ok(bytes)
     }
 
@@ -316,7 +317,7 @@ impl Files {
         if !unexplained.is_empty() && !self.are_own_stores(file, range, unexplained).await? {
             return Err(self.refuse_pages(file, UNKNOWN_BASE));
         }
-        if self.may_have_late_stores(file) {
+        if self.may_have_late_stores_in(file, range) {
             let changed = changed_span(&current, &merged);
             let stores = FileRange { offset: range.offset + changed.start as u64, length: changed.len() as u64 };
             if has_conflict || !changed.is_empty() && self.was_truncated(file, stores).await? {

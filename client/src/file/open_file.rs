@@ -7,8 +7,8 @@ use std::sync::{Arc, OnceLock};
 
 use pando_metaclient::mount_state::{MountState, StateRecord};
 use pando_metaclient::{BootInstant, Moment};
-use pando_types::InodeId;
 use pando_types::request::Content;
+use pando_types::{InodeId, RangeSet};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::cache::admission::Admission;
@@ -45,6 +45,8 @@ pub(crate) struct OpenFile {
     pub(super) has_inherited_stores: AtomicBool,
     /// No store into a mapping has waited through another client's change in an earlier silence.
     pub(crate) stores_checked: Mutex<Option<BootInstant>>,
+    /// The pages that the kernel has read since a moment. They have no store from before it.
+    pub(super) fresh_pages: Mutex<Option<(BootInstant, RangeSet)>>,
     /// The file has had all writes of other clients at some time after this moment.
     refreshed: Mutex<Moment>,
     pub(crate) streams: Mutex<ReadStreams>,
@@ -120,6 +122,7 @@ impl OpenFile {
             has_lost_pins: AtomicBool::new(false),
             has_inherited_stores: AtomicBool::new(false),
             stores_checked: Mutex::default(),
+            fresh_pages: Mutex::default(),
             refreshed: Mutex::default(),
             streams: Mutex::default(),
             plan: OnceLock::new(),

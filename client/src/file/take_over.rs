@@ -63,7 +63,7 @@ struct InheritedFile {
     receipt: Option<CommitReceipt>,
     last_refused_handle: Option<HandleId>,
     fencing: Option<Fencing>,
-    version_of_pages: Option<u64>,
+    pages: Option<SavedPages>,
     page_bases: Vec<(SavedBase, StateRecord)>,
     /// Keeps buffered changes from being committed before the shard has the file's name.
     commit_lock: Option<OwnedMutexGuard<()>>,
@@ -143,8 +143,8 @@ impl Files {
         }
         // The lists of this process would include them.
         parts.into_values().flatten().for_each(|(_, record)| record.remove_at_once());
-        for (SavedPages(inode, version), _) in self.mount_state.inherit()? {
-            files.entry(inode).and_modify(|file| file.version_of_pages = Some(version));
+        for (pages, _) in self.mount_state.inherit::<SavedPages>()? {
+            files.entry(pages.inode).and_modify(|file| file.pages = Some(pages));
         }
         for (base, record) in self.mount_state.inherit::<SavedBase>()? {
             files.entry(base.inode).and_modify(|file| file.page_bases.push((base, record)));
@@ -305,8 +305,8 @@ impl Files {
         if let Some(receipt) = inherited.receipt.clone()
             && let FileFate::Applied(attr) = self.metadata.commit_fate(inode, receipt).await?
         {
-            if inherited.version_of_pages == Some(attr.version - 1) {
-                inherited.version_of_pages = Some(attr.version);
+            if let Some(pages) = inherited.pages.as_mut().filter(|pages| pages.version == attr.version - 1) {
+                pages.version = attr.version;
             }
             inherited.missing.take_if(|missing| missing.receipt().is_some_and(|receipt| receipt.has_all_changes));
         }
@@ -350,11 +350,12 @@ impl Files {
     }
 
     fn restore_pages(self: &Arc<Self>, file: &Arc<OpenFile>, inherited: &mut InheritedFile) {
-        let Some(version) = inherited.version_of_pages.take() else { return };
+        let Some(pages) = inherited.pages.take() else { return };
         inherited.page_bases.sort_unstable_by_key(|(base, _)| base.number);
         let (bases, records): (Vec<_>, Vec<_>) = inherited.page_bases.drain(..).unzip();
         file.with(|state| {
-            state.begin_mapping(version, &self.page_copies);
+            state.begin_mapping(pages.version, &self.page_copies);
+            state.witness(pages.witnessed_version);
             for base in bases {
                 state.inherit_base(base.role, base.range, base.restore(&self.page_copies));
             }

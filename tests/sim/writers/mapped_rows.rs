@@ -158,3 +158,27 @@ pub async fn sync_after_a_take_over(job: &Job) {
         table.close().await;
     }
 }
+
+/// The stores come after the truncation, so they are not late, wherever the crash falls.
+pub async fn map_again_after_a_truncation(job: &Job) {
+    for crashes_first in [true, false] {
+        let table = Table::open(job, 1024).await;
+        let old = fill_mapping(&table, 0, job.unique()).await;
+        msync(&table, 0, &old).await.unwrap();
+        let other = &table.files[1];
+        other.truncate(0).await.unwrap();
+        other.truncate(old.len() as u64).await.unwrap();
+        other.sync().await.unwrap();
+        if crashes_first {
+            job.machines[0].crash(Duration::ZERO).await;
+        }
+        let pass = job.unique();
+        let mappings = fill_mappings(&table, pass).await;
+        if !crashes_first {
+            job.machines[0].crash(Duration::ZERO).await;
+        }
+        msync_from(&table, 0, &mappings).await;
+        table.check(pass).await.unwrap();
+        table.close().await;
+    }
+}

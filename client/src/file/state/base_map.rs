@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::file::state::page_copies::PageCopy;
 
 /// The most ranges of one map, at about 100 bytes each.
-pub(super) const BASES_MAX: usize = 256 << 10;
+pub(crate) const BASES_MAX: usize = 256 << 10;
 
 /// Where the earlier content of some pages is.
 #[derive(Clone)]

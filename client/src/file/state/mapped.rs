@@ -140,6 +140,15 @@ impl FileState {
         self.mapped.as_ref().map(|mapped| mapped.shown_version)
     }
 
+    /// No store into a mapping has waited in a silence for a change up to this version.
+    pub(crate) fn witnessed_version(&self) -> Option<u64> {
+        self.mapped.as_ref().map(|mapped| mapped.witnessed_version.max(mapped.shown_version))
+    }
+
+    pub(crate) fn witness(&mut self, version: u64) {
+        self.mapped.iter_mut().for_each(|mapped| mapped.witnessed_version = version.max(mapped.witnessed_version));
+    }
+
     /// The kernel's pages have all changes of others up to this version.
     pub(crate) fn oldest_page_version(&self) -> u64 {
         self.mapped.as_ref().map_or(0, |mapped| mapped.own_version)

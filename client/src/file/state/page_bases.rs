@@ -33,6 +33,8 @@ pub(super) struct MappedPages {
     pub(super) own_version: u64,
     /// The same, since the kernel has last dropped all pages.
     pub(super) shown_version: u64,
+    /// This client was running and in contact during all changes up to this version.
+    pub(super) witnessed_version: u64,
 }
 
 impl MappedPages {
@@ -47,6 +49,7 @@ impl MappedPages {
             copies,
             own_version: version,
             shown_version: version,
+            witnessed_version: version,
         }
     }
 
