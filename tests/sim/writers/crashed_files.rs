@@ -62,7 +62,8 @@ async fn edit(job: &Job, file: SimFile<'_>) {
             }
             _ => {
                 let offset = if random.one_in(3) { 0 } else { random.below(scale) as usize };
-                let data = job.unique().to_le_bytes().repeat(random.between(1, scale / 8) as usize);
+                let words_max = if random.one_in(3) { 100 } else { scale / 8 };
+                let data = job.unique().to_le_bytes().repeat(random.between(1, words_max) as usize);
                 through_crashes(async || file.write(offset as u64, &data).await).await;
                 content.extend_from_slice(&vec![0; (offset + data.len()).saturating_sub(content.len())]);
                 content[offset..offset + data.len()].copy_from_slice(&data);
@@ -80,9 +81,29 @@ pub async fn crash_each_machine(job: &Job) {
     for machine in &job.machines {
         crash_after_a_close(job, machine).await;
     }
+    for writes in [3, 300, 1500] {
+        crash_after_scattered_writes(job, &job.machines[0], writes).await;
+    }
     crash_with_full_buffers(job, &job.machines[0]).await;
     job.unmount().await;
     job.check_nothing_leaks().await;
+}
+
+/// Nearly each write changes one page, and another one than the write before.
+async fn crash_after_scattered_writes(job: &Job, machine: &Machine, writes: usize) {
+    let file = SimFile::open(machine, job.shared_file().await, WRITE).await.unwrap();
+    let mut content = vec![0; 2 * MIB as usize];
+    file.truncate(2 * MIB).await.unwrap();
+    for _ in 0..writes {
+        let data = job.unique().to_le_bytes();
+        let offset = job.world.random.below((content.len() - data.len()) as u64);
+        file.write(offset, &data).await.unwrap();
+        content[offset as usize..][..data.len()].copy_from_slice(&data);
+    }
+    machine.crash(Duration::ZERO).await;
+    let inode = file.inode;
+    file.close().await.unwrap();
+    assert!(read_file(&job.observer, inode).await.unwrap() == content, "after {writes} writes");
 }
 
 /// The store takes nothing, so the buffers are full, and some blocks are on the staging disk.
