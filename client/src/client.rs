@@ -360,7 +360,7 @@ impl Client {
     pub async fn lookup(&self, parent: InodeId, name: &FileName) -> Result<Attr, FsError> {
         self.check_no_panic()?;
         if snapshots::is_reserved(name) {
-            return self.lookup_reserved(parent).await;
+            return Box::pin(self.lookup_reserved(parent)).await;
         }
         let since = self.moment();
         let attr = self.namespace.lookup(parent, name).await?;
@@ -405,7 +405,7 @@ impl Client {
         if size.is_some() {
             self.shared.files.report_loss(inode).await?;
         }
-        let attr = self.namespace.setattr(inode, change, size).await?;
+        let attr = Box::pin(self.namespace.setattr(inode, change, size)).await?;
         if let Some(size) = size {
             self.shared.files.losses.apply(inode, LossEvent::Replaced(size..u64::MAX));
         }
@@ -417,7 +417,7 @@ impl Client {
         self.check_no_panic()?;
         let (parent, name) = (create.parent, create.name.clone());
         if snapshots::is_virtual(parent, &name) {
-            return self.create_virtual(create).await;
+            return Box::pin(self.create_virtual(create)).await;
         }
         let attr = self.with_room(|| self.namespace.create(create.clone())).await?;
         self.namespace.hints().record(parent, &name, &attr);

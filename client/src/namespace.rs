@@ -188,7 +188,9 @@ impl Namespace {
         let ahead = self.attr_ahead(parent, name).await.filter(|attr| known.is_none_or(|inode| inode == attr.inode));
         let attr = match (ahead, known) {
             (Some(attr), _) => attr,
-            (None, Some(inode)) => return self.getattr(inode).await.inspect(|attr| self.note_lookup(parent, attr)),
+            (None, Some(inode)) => {
+                return Box::pin(self.getattr(inode)).await.inspect(|attr| self.note_lookup(parent, attr));
+            }
             (None, None) => {
                 let start = self.start_request();
                 self.meta.lookup(parent, name).await.inspect(|attr| self.note_found(parent, name, attr, start))?
@@ -199,7 +201,9 @@ impl Namespace {
         match delegation.attr(attr.inode) {
             Some(cached) => Ok(cached),
             // The server's answer may not count names that were not delivered yet.
-            None if attr.kind == FileKind::Directory && delegation.is_active() => self.getattr(attr.inode).await,
+            None if attr.kind == FileKind::Directory && delegation.is_active() => {
+                Box::pin(self.getattr(attr.inode)).await
+            }
             None => Ok(attr),
         }
     }

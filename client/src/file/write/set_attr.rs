@@ -52,7 +52,7 @@ impl Files {
             let set = self.table.with(inode, |file| self.set_open(file, change, size, handle.as_deref(), is_damaged));
             match (set.unwrap_or(Ok(SetResult::SendToServer))?, self.table.find(inode)) {
                 (SetResult::Deferred(attr), _) => return Ok(Some(*attr)),
-                (SetResult::AfterCommit, Some(file)) => self.commit(&file).await?,
+                (SetResult::AfterCommit, Some(file)) => Box::pin(self.commit(&file)).await?,
                 (SetResult::AfterLease, Some(file)) => Box::pin(self.acquire_range(&file, FileRange::ALL)).await?,
                 _ => return Ok(None),
             }

@@ -2,6 +2,7 @@
 //!
 //! Not here: extended attributes (`xattr.rs`), replies without a server (`recent_attrs.rs`).
 
+use std::pin::pin;
 use std::time::Duration;
 
 use pando_client::{DirectorySpace, HandleId, permission};
@@ -51,7 +52,7 @@ impl KernelRequest {
             kill_privileges: args.size.is_some() && self.loses_privileges(),
         };
         if self.is_squashed {
-            self.check_setattr(inode, &mut change, args.size.is_some() && args.handle.is_none()).await?;
+            Box::pin(self.check_setattr(inode, &mut change, args.size.is_some() && args.handle.is_none())).await?;
         }
         if args.size.is_none() && permission::needs_ownership(&change) {
             self.refuse_former_owner(inode).await?;
@@ -60,7 +61,8 @@ impl KernelRequest {
             self.clear_setgid_for_change(inode).await.map_err(|error| self.stale_if_removed(inode, error))?;
         }
         let handle = args.handle.map(HandleId);
-        let attr = self.with_truncation(inode, args.size, self.client.setattr(inode, change, args.size, handle)).await;
+        let setattr = pin!(self.client.setattr(inode, change, args.size, handle));
+        let attr = self.with_truncation(inode, args.size, setattr).await;
         if self.fs.caches_directory_names() {
             self.fs.directory_names.invalidate(inode, self.client.next_moment());
         }

@@ -3,6 +3,7 @@
 //! Not here: reads (`read.rs`), directories (`names.rs`), attributes (`attributes.rs`).
 
 use std::iter::successors;
+use std::pin::pin;
 
 use pando_client::{Client, HandleId, OpenMode, Opened, SeekTo, UnwantedPages};
 use pando_types::command::{AttrChange, NewNode};
@@ -52,7 +53,7 @@ impl KernelRequest {
             self.fs.executing_files.may_truncate(inode).await?;
             self.clear_setgid_for_change(inode).await.map_err(|error| self.stale_if_removed(inode, error))?;
         }
-        let open = self.client.open_unnoted(inode, mode);
+        let open = pin!(self.client.open_unnoted(inode, mode));
         let opened = match self.with_truncation(inode, mode.truncate.then_some(0), open).await {
             // The file was removed and may have been created again. After ESTALE the kernel walks
             // the path again.

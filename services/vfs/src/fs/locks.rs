@@ -171,7 +171,7 @@ impl Vfs {
     /// Releases the locks of a process that has closed a descriptor of the file.
     pub async fn release_process_locks(&self, inode: InodeId, owner: u64) {
         if self.ledger.has_account(inode, owner) {
-            self.release_locks(inode, owner, None).await;
+            Box::pin(self.release_locks(inode, owner, None)).await;
         }
     }
 

@@ -162,8 +162,8 @@ impl KernelRequest {
         let name = FileName::new(name)?;
         let attr = match outcome {
             ChangeOutcome::Answered(Reply::Inode(attr) | Reply::Delegated(attr)) => Some(attr),
-            ChangeOutcome::Local(inode) => self.find(parent, &name).await?.filter(|attr| attr.inode == inode),
-            _ => self.find(parent, &name).await?,
+            ChangeOutcome::Local(inode) => Box::pin(self.find(parent, &name)).await?.filter(|attr| attr.inode == inode),
+            _ => Box::pin(self.find(parent, &name)).await?,
         };
         Ok(attr.map(|attr| self.entry_reply(parent, &name, attr, Moment::FIRST)))
     }

@@ -117,11 +117,12 @@ impl Vfs {
             has_begun = true;
             work.as_mut().await
         };
+        // Boxed at the first wait: each request copies its whole future, and many never wait.
+        let stopped = async { Box::pin(self.wait_until_stopped(&mut listener, header.thread, effect)).await };
         tokio::select! {
             biased;
             result = in_turn => return answer(result),
-            () = self.wait_until_abandoned(&mut listener, header.thread, effect) => {}
-            () = self.wait_for_stopped_read(header.thread), if matches!(effect, RequestEffect::PageRead) => {}
+            () = stopped => {}
         }
         // Each killed program would otherwise leave a request for as long as an outage lasts.
         if !has_begun || (effect.can_be_dropped() && self.abandoned.count.load(Ordering::Acquire) >= ABANDONED_MAX) {
@@ -134,6 +135,19 @@ impl Vfs {
         Box::pin(self.clean_up(effect, lookup, handle)).await;
         self.abandoned.effects.remove(&header.id);
         self.abandoned.count.fetch_sub(1, Ordering::Release);
+    }
+
+    async fn wait_until_stopped(
+        &self,
+        listener: &mut InterruptListener<'_>,
+        thread: Option<ThreadId>,
+        effect: RequestEffect,
+    ) {
+        tokio::select! {
+            biased;
+            () = self.wait_until_abandoned(listener, thread, effect) => {}
+            () = self.wait_for_stopped_read(thread), if matches!(effect, RequestEffect::PageRead) => {}
+        }
     }
 
     async fn wait_until_abandoned(

@@ -57,7 +57,7 @@ impl KernelRequest {
     /// perhaps against an old owner.
     pub(super) async fn require(&self, need: Need<'_>) -> Result<(), FsError> {
         match need {
-            _ if self.is_squashed => self.check(need).await,
+            _ if self.is_squashed => Box::pin(self.check(need)).await,
             Need::Name(parent, name) | Need::Move(parent, name, _) => {
                 self.refuse_former_owner_of_name(parent, name).await
             }
@@ -104,8 +104,8 @@ impl KernelRequest {
     /// Checks that a squashed caller may create an inode, and may remove setgid from its mode.
     pub(super) async fn check_create(&self, new: &mut CreateArgs, kind: FileKind) -> Result<(), FsError> {
         if self.is_squashed {
-            let parent = self.client.getattr(new.parent).await?;
-            self.check_access(&parent, CHANGE_NAMES).await?;
+            let parent = Box::pin(self.client.getattr(new.parent)).await?;
+            Box::pin(self.check_access(&parent, CHANGE_NAMES)).await?;
             new.mode = permission::creation_mode(&self.user, &parent, kind, new.mode);
         }
         Ok(())
