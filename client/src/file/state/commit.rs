@@ -190,9 +190,13 @@ impl FileState {
     /// The sequence number of the last block that fits into the commit. The first block always
     /// fits.
     fn last_that_fits(&self, scope: &CommitScope) -> u64 {
+        let sequences = self.sealed.iter().map(|piece| piece.block.sequence).filter(|it| *it <= scope.sequence);
+        if self.sealed.len() <= scope.pieces_max {
+            return sequences.max().unwrap_or(0);
+        }
         let mut counts = BTreeMap::<u64, usize>::new();
-        for piece in self.sealed.iter().filter(|p| p.block.sequence <= scope.sequence) {
-            *counts.entry(piece.block.sequence).or_default() += 1;
+        for sequence in sequences {
+            *counts.entry(sequence).or_default() += 1;
         }
         let (mut sum, mut last) = (0, 0);
         for (sequence, pieces) in counts {

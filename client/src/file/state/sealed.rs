@@ -382,9 +382,10 @@ impl SealedMap {
 
     /// Every block that still has a piece, in the order of sealing.
     pub(crate) fn blocks(&self) -> Vec<Arc<SealedBlock>> {
-        let blocks: BTreeMap<u64, Arc<SealedBlock>> =
-            self.pieces.values().map(|p| (p.block.sequence, p.block.clone())).collect();
-        blocks.into_values().collect()
+        let mut blocks = Vec::from_iter(self.pieces.values().map(|piece| piece.block.clone()));
+        blocks.sort_unstable_by_key(|block| block.sequence);
+        blocks.dedup_by_key(|block| block.sequence);
+        blocks
     }
 
     /// Drops the pieces of blocks that were sealed at or before `sequence`.
