@@ -21,6 +21,9 @@ use crate::error::SegmentError;
 
 /// See [`Disk::reserved`].
 const RESERVE_BYTES_MAX: u64 = 1 << 30;
+/// Small parts are joined into calls of this size. A larger call makes Linux take large free pages,
+/// which a virtual machine may have returned to its host. Writes then take three times as long.
+const JOINED_BYTES_MAX: usize = 128 << 10;
 
 /// The magic numbers of NFS, CIFS, SMB2, 9p and FUSE, from statfs(2).
 const SHARED_FILE_SYSTEMS: [u32; 5] = [0x6969, 0xff53_4d42, 0xfe53_4d42, 0x0102_1997, 0x6573_5546];
@@ -81,8 +84,7 @@ fn sync_folder(folder: &Path, store: &str) -> Result<(), SegmentError> {
 
 /// Stores an object durably. Fails if its folder is missing, which suggests an unmounted disk.
 ///
-/// object_store writes each part with a call of its own. One call for all lets the kernel use
-/// larger pages, which saves a third of the CPU time.
+/// object_store would write each part with a call of its own.
 pub(super) fn put(path: &Path, parts: &[Bytes]) -> io::Result<()> {
     let (mut file, unfinished) = create_unfinished(path)?;
     let written = write_parts(&mut file, parts).and_then(|()| file.sync_all());
@@ -112,7 +114,7 @@ fn write_parts(file: &mut impl Write, parts: &[Bytes]) -> io::Result<()> {
     let mut slices = Vec::from_iter(parts.iter().filter(|part| !part.is_empty()).map(|part| IoSlice::new(part)));
     let mut rest = &mut slices[..];
     while !rest.is_empty() {
-        match file.write_vectored(rest) {
+        match file.write_vectored(next_call(rest)) {
             Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
             Ok(written) => IoSlice::advance_slices(&mut rest, written),
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
@@ -120,6 +122,16 @@ fn write_parts(file: &mut impl Write, parts: &[Bytes]) -> io::Result<()> {
         }
     }
     Ok(())
+}
+
+/// The first slice, and those that can join it.
+fn next_call<'a>(slices: &'a [IoSlice<'a>]) -> &'a [IoSlice<'a>] {
+    let mut bytes = 0;
+    let fitting = slices.iter().take_while(|slice| {
+        bytes += slice.len();
+        bytes <= JOINED_BYTES_MAX
+    });
+    &slices[..fitting.count().max(1)]
 }
 
 /// Whether other machines may change the directory without this kernel's caches noticing.
@@ -239,6 +251,18 @@ mod tests {
         assert_eq!(fs::read(&path).unwrap(), parts.concat());
         assert_eq!(fs::read(folder.path().join("object#1")).unwrap(), b"earlier");
         assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 2);
+    }
+
+    #[test]
+    fn call_joins_small_parts_and_splits_no_large_one() {
+        let bytes = vec![0; 1 << 20];
+        let parts_of_call = |lengths: &[usize]| {
+            let slices = Vec::from_iter(lengths.iter().map(|length| IoSlice::new(&bytes[..*length])));
+            next_call(&slices).len()
+        };
+        assert_eq!(parts_of_call(&[64 << 10; 64]), 2);
+        assert_eq!(parts_of_call(&[1000; 100]), 100);
+        assert_eq!(parts_of_call(&[1 << 20, 16]), 1);
     }
 
     #[test]
