@@ -14,6 +14,8 @@ use pando_vfs::{Caching, EntryReply, KernelRequestHeader, ThreadId};
 /// slows down streams. With more, a sample would fetch more than its checksum blocks, and a killed
 /// program would lose more of its output.
 const BLOCK_BYTES: u32 = 64 << 10;
+/// An empty file is about to be written. Python's small writes need this size for their full rate.
+const EMPTY_FILE_BLOCK_BYTES: u32 = 128 << 10;
 
 pub(crate) fn header(request: &Request) -> KernelRequestHeader {
     KernelRequestHeader {
@@ -41,7 +43,7 @@ pub(crate) fn file_attr(attr: &Attr) -> FileAttr {
         uid: attr.uid,
         gid: attr.gid,
         rdev: attr.rdev,
-        blksize: BLOCK_BYTES,
+        blksize: if attr.kind == FileKind::File && attr.size == 0 { EMPTY_FILE_BLOCK_BYTES } else { BLOCK_BYTES },
         flags: 0,
     }
 }

@@ -180,13 +180,15 @@ fn fsync_of_files_and_directories_succeeds() {
 }
 
 #[test]
-fn block_size_is_the_same_for_new_files_and_for_appends() {
+fn block_size_is_larger_only_for_empty_files() {
     let test_dir = TestDir::new("blksize");
     fs::write(test_dir.path("file"), seeded(1, 1 << 20)).unwrap();
     let meta = fs::metadata(test_dir.path("file")).unwrap();
     if !test_dir.is_plain() {
         assert_eq!(meta.blksize(), 64 << 10);
-        assert_eq!(fs::File::create(test_dir.path("empty")).unwrap().metadata().unwrap().blksize(), 64 << 10);
+        assert_eq!(fs::File::create(test_dir.path("empty")).unwrap().metadata().unwrap().blksize(), 128 << 10);
+        fs::write(test_dir.path("emptied"), b"old").unwrap();
+        assert_eq!(fs::File::create(test_dir.path("emptied")).unwrap().metadata().unwrap().blksize(), 128 << 10);
     }
     assert!(meta.blocks() * 512 >= 1 << 20, "du would show too little");
     let python = "import sys\nf = open(sys.argv[1], 'wb')\nfor i in range(5000): f.write(b'%04d' % i * 250)\n";
