@@ -23,7 +23,7 @@ use crate::error::SegmentError;
 const RESERVE_BYTES_MAX: u64 = 1 << 30;
 /// Small parts are joined into calls of this size. A larger call makes Linux take large free pages,
 /// which a virtual machine may have returned to its host. Writes then take three times as long.
-const JOINED_BYTES_MAX: usize = 128 << 10;
+const JOINED_BYTES_MAX: usize = 64 << 10;
 
 /// The magic numbers of NFS, CIFS, SMB2, 9p and FUSE, from statfs(2).
 const SHARED_FILE_SYSTEMS: [u32; 5] = [0x6969, 0xff53_4d42, 0xfe53_4d42, 0x0102_1997, 0x6573_5546];
@@ -260,8 +260,8 @@ mod tests {
             let slices = Vec::from_iter(lengths.iter().map(|length| IoSlice::new(&bytes[..*length])));
             next_call(&slices).len()
         };
-        assert_eq!(parts_of_call(&[64 << 10; 64]), 2);
-        assert_eq!(parts_of_call(&[1000; 100]), 100);
+        assert_eq!(parts_of_call(&[64 << 10; 64]), 1);
+        assert_eq!(parts_of_call(&[1000; 100]), 65);
         assert_eq!(parts_of_call(&[1 << 20, 16]), 1);
     }
 
