@@ -399,15 +399,28 @@ impl Client {
         handle: Option<HandleId>,
     ) -> Result<Attr, FsError> {
         self.check_no_panic()?;
+        // A truncation has a lease, and a change that only drops privileges cannot be undone.
+        let follows_writes = size.is_none() && !change.kill_privileges;
+        if follows_writes {
+            self.shared.files.commit_shared(inode).await?;
+        }
         if let Some(attr) = self.shared.files.set_pending(inode, &change, size, handle).await? {
             return Ok(attr);
         }
         if size.is_some() {
             self.shared.files.report_loss(inode).await?;
         }
-        let attr = Box::pin(self.namespace.setattr(inode, change, size)).await?;
+        let since = self.moment();
+        let mut attr = Box::pin(self.namespace.setattr(inode, change, size)).await?;
         if let Some(size) = size {
             self.shared.files.losses.apply(inode, LossEvent::Replaced(size..u64::MAX));
+        } else if follows_writes && self.is_written_elsewhere(inode, since) {
+            // The commit of an earlier write can undo the change. Asking first would cost each
+            // file a request.
+            let committed = Box::pin(self.shared.files.commit_others(inode)).await?;
+            if committed.is_some_and(|committed| committed != attr) {
+                attr = Box::pin(self.namespace.setattr(inode, change, None)).await?;
+            }
         }
         Ok(self.with_local_changes(attr))
     }

@@ -366,6 +366,26 @@ impl Files {
         }
     }
 
+    /// Has the other clients commit their changes of a file. `None` if the file is gone.
+    pub(crate) async fn commit_others(&self, inode: InodeId) -> Result<Option<Attr>, FsError> {
+        let intent = FileIntent::Read { range: FileRange::ALL, is_writer: false };
+        match self.metadata.share(ShareFile::new(inode, intent)).await {
+            Err(error) if error.errno == Errno::ENOENT => Ok(None),
+            answer => Ok(Some(answer?.access.attr)),
+        }
+    }
+
+    /// Before new attributes of a file with several writers. They could otherwise wait for this
+    /// client's commit, and another client's earlier write could come after that.
+    pub(crate) async fn commit_shared(self: &Arc<Self>, inode: InodeId) -> Result<(), FsError> {
+        let is_due = |state: &FileState| state.is_shared() && !state.is_clean() && !state.is_replacing();
+        if let Some(file) = self.table.find(inode).filter(|file| file.query(is_due)) {
+            Box::pin(self.commit_others(inode)).await?;
+            Box::pin(self.commit_for_others(&file)).await;
+        }
+        Ok(())
+    }
+
     /// Whether no other client can have changed a range without this client's knowledge, because it
     /// has the range to itself.
     pub(crate) fn has_alone(&self, file: &OpenFile, range: FileRange) -> bool {

@@ -5,6 +5,7 @@ import mmap
 import os
 import subprocess
 import time
+from contextlib import ExitStack
 from pathlib import Path
 
 import harness
@@ -23,6 +24,44 @@ def test_truncation_spares_what_another_mount_writes_after_it(nodes, append):
     os.close(second)
     os.close(first)
     assert (nodes[2] / "out").read_bytes() == b"A" * 10 + b"B" * 10
+
+
+def overwrite(stack, path, offset):
+    """Leaves an uncommitted write within the file."""
+    file = stack.enter_context(path.open("r+b", buffering=0))
+    os.pwrite(file.fileno(), b"new", offset)
+    return file
+
+
+def test_stat_sees_the_time_of_an_overwrite_on_another_mount(nodes):
+    (nodes[0] / "out").write_bytes(b"old" * 100_000)
+    os.utime(nodes[0] / "out", (7, 7))
+    with ExitStack() as stack:
+        overwrite(stack, nodes[0] / "out", 0)
+        assert (nodes[1] / "out").stat().st_mtime > 7
+
+
+@pytest.mark.parametrize("writers", [[0], [0, 2], [0, 1], [1, 0], [2, 1, 0]])
+def test_close_undoes_no_later_change_of_attributes_on_another_mount(nodes, writers):
+    (nodes[0] / "out").write_bytes(b"old" * 100_000)
+    with ExitStack() as stack:
+        files = [overwrite(stack, nodes[rank] / "out", 100_000 * rank) for rank in writers]
+        os.chmod(files[0].fileno(), 0o600)
+        overwrite(stack, nodes[0] / "out", 10)
+        os.chmod(nodes[1] / "out", 0o640)
+        os.utime(nodes[1] / "out", (7, 7))
+    for node in nodes:
+        found = (node / "out").stat()
+        assert (found.st_mode & 0o777, found.st_mtime) == (0o640, 7)
+
+
+def test_new_mode_on_another_mount_does_not_break_a_replacement(nodes):
+    (nodes[0] / "model").write_bytes(b"old")
+    with (nodes[0] / "model").open("wb", buffering=0) as model:
+        model.write(b"header\0")
+        os.chmod(nodes[1] / "model", 0o640)
+        assert (nodes[2] / "model").read_bytes() == b"old"
+    assert (nodes[2] / "model").stat().st_mode & 0o777 == 0o640
 
 
 def test_reader_does_not_break_a_replacement(nodes):

@@ -157,7 +157,8 @@ impl FileWriters {
     }
 
     /// The holders whose answers a reader still needs. For the size it needs only the highest one
-    /// at a time: what that one commits ends beyond the leases of all others.
+    /// at a time: what that one commits ends beyond the leases of all others. A file's only holder
+    /// also has its times and mode, wherever its ranges are.
     pub fn unanswered(
         &self,
         reader: &Waiter,
@@ -173,7 +174,9 @@ impl FileWriters {
         };
         let mut needed = self.others_in(reader.range, reader.session);
         needed.retain(is_needed);
-        let beyond = size.map_or(FileRange::EMPTY, |size| FileRange::between(size, u64::MAX));
+        let asks_only_holder = reader.range.length == 0 && self.holders.len() == 1;
+        let start = size.map(|size| if asks_only_holder { 0 } else { size });
+        let beyond = start.map_or(FileRange::EMPTY, |start| FileRange::between(start, u64::MAX));
         needed.extend(self.overlapping(beyond).map(|(_, holder)| holder).find(is_needed));
         needed
     }
@@ -400,6 +403,18 @@ mod tests {
         assert_eq!(needed(&file, 0), [A]);
         assert_eq!(needed(&file, 150), []);
         assert_eq!(file.unanswered(&reader, RecallNeed::ReadByWriter, Some(150), |_| true), [B]);
+    }
+
+    #[test]
+    fn attributes_need_the_only_holder_also_within_the_file() {
+        let mut file = FileWriters::default();
+        file.add(A, FileRange::between(0, 100), 1, Instant::now());
+        let needed = |range| {
+            let reader = waiter(7, C, range, WaiterRole::Reader);
+            file.unanswered(&reader, RecallNeed::Read, Some(150), |_| true)
+        };
+        assert_eq!(needed(FileRange::EMPTY), [A]);
+        assert_eq!(needed(FileRange::between(120, 200)), []);
     }
 
     #[test]
