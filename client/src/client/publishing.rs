@@ -82,6 +82,15 @@ impl Client {
         self.shared.files.record_unwritten(inode, range, error);
     }
 
+    /// Tells the shard of a file's losses, before a program learns of them and has another machine
+    /// rewrite or publish the file. It waits only briefly, and not in an outage.
+    #[doc(hidden)]
+    pub async fn report_before_error(&self, inode: InodeId) {
+        if self.waits().outages().is_empty() {
+            self.shared.files.report_before_error(inode, false).await;
+        }
+    }
+
     /// Like [`Client::accept_damage`], for bytes that this client has lost. It does not wait.
     pub fn accept_loss(&self, inode: InodeId) -> Result<(), FsError> {
         self.shared.files.accept_loss(inode)

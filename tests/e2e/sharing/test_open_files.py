@@ -64,6 +64,23 @@ def test_new_mode_on_another_mount_does_not_break_a_replacement(nodes):
     assert (nodes[2] / "model").stat().st_mode & 0o777 == 0o640
 
 
+def test_truncation_right_after_a_refused_msync_ends_the_damage(nodes):
+    harness.run("quota", "set", nodes[0], "--bytes", "100K")
+    for name, fitting in (("refused", b""), ("partly-refused", b"x")):
+        descriptor = os.open(nodes[0] / name, os.O_RDWR | os.O_CREAT)
+        os.ftruncate(descriptor, 400_000)
+        os.fsync(descriptor)
+        with mmap.mmap(descriptor, 0) as mapping:
+            mapping[: len(fitting)] = fitting
+            mapping[100_000:] = b"x" * 300_000
+            with pytest.raises(OSError, match="quota"):
+                mapping.flush()
+            os.truncate(nodes[1] / name, 0)
+        with pytest.raises(OSError, match="quota"):
+            os.close(descriptor)
+        (nodes[1] / name).rename(nodes[1] / "published")
+
+
 def test_reader_does_not_break_a_replacement(nodes):
     (nodes[0] / "model").write_bytes(b"old")
     with (nodes[0] / "model").open("wb", buffering=0) as model:

@@ -33,6 +33,8 @@ impl Files {
             let files = self.clone();
             self.workers.spawn("write-recall", async move {
                 let answer = files.act_on_recall(recall).await;
+                // A later report would mark the bytes that the next writer has replaced.
+                files.report_before_error(recall.inode, false).await;
                 if let Some(file) = files.table.find(recall.inode) {
                     files.update_pins(&file).await;
                 }

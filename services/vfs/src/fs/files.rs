@@ -209,18 +209,19 @@ impl KernelRequest {
         } else {
             self.write_or_cancel(args, data, cancelled).await
         };
-        self.note_unwritten_page(args, data.len(), &result);
+        self.note_unwritten_page(args, data.len(), &result).await;
         self.drop_unwanted(self.client.evict_pages());
         result
     }
 
     /// The kernel drops a dirty page whose write fails, and tells one caller at most. The program
     /// has stored these bytes in its mapping long before, so they are lost.
-    fn note_unwritten_page(&self, args: WriteArgs, length: usize, result: &Result<u32, FsError>) {
+    async fn note_unwritten_page(&self, args: WriteArgs, length: usize, result: &Result<u32, FsError>) {
         let written = result.as_ref().map_or(0, |written| u64::from(*written));
         if args.from_page && written < length as u64 {
             let range = args.offset + written..args.offset + length as u64;
             self.client.record_loss(args.inode, range, result.as_ref().err());
+            Box::pin(self.client.report_before_error(args.inode)).await;
         }
     }
 
