@@ -15,6 +15,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from harness.s3_emulator import NEAR, wait_quiet
+from harness.waiting import wait_until
 
 from e2e.cache_group.rig import MIB, Rig
 
@@ -54,10 +55,18 @@ def store_logged_data(rig: Rig) -> None:
     rig.program.run("gc", rig.address)
 
 
+def _has_lease(mount: Path) -> bool:
+    """Until a new mount has a lease on its root, each path costs a request."""
+    before = _metric(mount, "metadata_call_seconds_count")
+    mount.stat()
+    return _metric(mount, "metadata_call_seconds_count") == before
+
+
 @contextmanager
 def counted(rig: Rig, mount: Path) -> Iterator[Costs]:
     """The costs are filled in at the end. They include the server's requests to the store."""
     costs = Costs()
+    wait_until("a lease on the root", lambda: _has_lease(mount))
     rig.store.reset(NEAR)
     requests_before = _metric(mount, "metadata_call_seconds_count")
     hedges_before = _metric(mount, "store_hedges_total")
