@@ -61,6 +61,14 @@ const APPEND_INTERVAL: Duration = Duration::from_millis(1);
 
 const OVERTAKEN: &str = "another client has changed the file while this one was cut off; that change stays";
 
+/// The changes that a commit is for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum WantedChanges {
+    All,
+    /// Those of a `close` that has returned. A program may have emptied the file again since.
+    Closed,
+}
+
 impl Files {
     /// The caller reports a failure to the shard, with [`Files::report_before_error`].
     pub(crate) async fn flush(self: &Arc<Self>, id: HandleId) -> Result<(), FsError> {
@@ -121,7 +129,8 @@ impl Files {
             let mut pause = RETRY_PAUSE_MIN;
             while let Some(files) = files.upgrade() {
                 let is_done = files.table.is_orphan(inode) || files.commit_closed_file(&file).await.is_ok();
-                match files.table.finish_close(inode, file.query(|state| state.is_lost())) {
+                let has_nothing_left = file.query(|state| state.is_lost() || state.is_replacing_after_close());
+                match files.table.finish_close(inode, has_nothing_left) {
                     Some(AfterClose::Orphan) => return files.orphans.release(inode),
                     Some(_) => return,
                     None if is_done => {}
@@ -139,7 +148,7 @@ impl Files {
     /// A file whose `close` has returned is damaged while its commit fails or hangs, because the
     /// recall of its delegation does not wait for long.
     async fn commit_closed_file(self: &Arc<Self>, file: &Arc<OpenFile>) -> Result<(), FsError> {
-        let mut commit = pin!(self.commit_batched(file));
+        let mut commit = pin!(self.commit_batched(file, WantedChanges::Closed));
         let committed = tokio::time::timeout(EARLY_CLOSE_TIME_MAX, &mut commit).await;
         if !matches!(committed, Ok(Ok(()))) && !file.query(|state| state.is_abandoned()) {
             Box::pin(self.report_before_error(file.inode, true)).await;
@@ -150,10 +159,18 @@ impl Files {
         }
     }
 
+    /// Commits what an early `close` has left, so that other clients see it during a replacement.
+    pub(super) async fn commit_before_emptying(self: &Arc<Self>, file: &Arc<OpenFile>) {
+        if file.query(|state| state.is_closed_early() && !state.is_failing()) && !self.table.is_orphan(file.inode) {
+            // After a failure the truncation replaces these changes.
+            Box::pin(self.commit_now(file, WantedChanges::Closed)).await.ok();
+        }
+    }
+
     /// Commits every closed file that waits for its background commit. Tries all files, and returns
     /// the first failure. Failed commits are retried later.
     pub(crate) async fn commit_closed(self: &Arc<Self>) -> Result<(), FsError> {
-        let committed = self.commit_files(self.table.closing()).await;
+        let committed = self.commit_files(self.table.closing(), WantedChanges::Closed).await;
         if committed.is_err() {
             join_all(self.table.closing().iter().map(|file| self.report_before_error(file.inode, true))).await;
         }
@@ -189,10 +206,10 @@ impl Files {
     /// Commits an inode if it has uncommitted changes. Called before an operation on its name.
     pub(crate) async fn commit_inode(self: &Arc<Self>, inode: InodeId) -> Result<(), FsError> {
         let Some(file) = self.table.find(inode) else { return Ok(()) };
-        self.commit_and_report(&file).await
+        self.commit_and_report(&file, WantedChanges::All).await
     }
 
-    async fn commit_and_report(self: &Arc<Self>, file: &Arc<OpenFile>) -> Result<(), FsError> {
+    async fn commit_and_report(self: &Arc<Self>, file: &Arc<OpenFile>, wanted: WantedChanges) -> Result<(), FsError> {
         // Its loss is recorded, so an unmount need not wait for its shard.
         if file.query(|state| state.is_abandoned()) {
             return Ok(());
@@ -207,7 +224,7 @@ impl Files {
         if file.is_clean() {
             return Ok(());
         }
-        let result = self.commit(file).await;
+        let result = self.commit_now(file, wanted).await;
         if result.is_err() {
             file.with(FileState::report_by_name);
         }
@@ -217,12 +234,13 @@ impl Files {
     /// Commits every open file that `which` selects. Tries all files, and returns the first
     /// failure.
     pub(crate) async fn commit_all(self: &Arc<Self>, which: impl Fn(InodeId) -> bool) -> Result<(), FsError> {
-        self.commit_files(self.table.uncommitted().into_iter().filter(|file| which(file.inode)).collect()).await
+        let files = self.table.uncommitted().into_iter().filter(|file| which(file.inode));
+        self.commit_files(files.collect(), WantedChanges::All).await
     }
 
-    async fn commit_files(self: &Arc<Self>, files: Vec<Arc<OpenFile>>) -> Result<(), FsError> {
+    async fn commit_files(self: &Arc<Self>, files: Vec<Arc<OpenFile>>, wanted: WantedChanges) -> Result<(), FsError> {
         let uncommitted = files.into_iter().filter(|f| !f.is_clean() && !self.table.is_orphan(f.inode));
-        let commits = stream::iter(uncommitted.map(|file| async move { self.commit_and_report(&file).await }));
+        let commits = stream::iter(uncommitted.map(|file| async move { self.commit_and_report(&file, wanted).await }));
         let results: Vec<_> = commits.buffer_unordered(COMMITS_PARALLEL_MAX).collect().await;
         results.into_iter().collect()
     }
@@ -270,24 +288,28 @@ impl Files {
 
     /// Commits all changes that were made to the file before this call.
     pub(crate) async fn commit(self: &Arc<Self>, file: &Arc<OpenFile>) -> Result<(), FsError> {
-        let _expedite = self.metadata.expedite(file.inode);
-        self.commit_batched(file).await
+        self.commit_now(file, WantedChanges::All).await
     }
 
-    async fn commit_batched(self: &Arc<Self>, file: &Arc<OpenFile>) -> Result<(), FsError> {
+    async fn commit_now(self: &Arc<Self>, file: &Arc<OpenFile>, wanted: WantedChanges) -> Result<(), FsError> {
+        let _expedite = self.metadata.expedite(file.inode);
+        self.commit_batched(file, wanted).await
+    }
+
+    async fn commit_batched(self: &Arc<Self>, file: &Arc<OpenFile>, wanted: WantedChanges) -> Result<(), FsError> {
         let commit_lock = Wait::SharedCommit.during(file.committing.clone().lock_owned()).await;
         let files = self.clone();
         let file = file.clone();
         // If the caller is cancelled, the commit must still finish, and hold the lock until then.
         detached(self.workers.supervisor(), "commit", async move {
             let _commit_lock = commit_lock;
-            files.drive_commit(&file).await
+            files.drive_commit(&file, wanted).await
         })
         .await
     }
 
     /// Performs the steps that the file's state asks for, until it has no earlier change left.
-    async fn drive_commit(self: &Arc<Self>, file: &Arc<OpenFile>) -> Result<(), FsError> {
+    async fn drive_commit(self: &Arc<Self>, file: &Arc<OpenFile>, wanted: WantedChanges) -> Result<(), FsError> {
         let append_deadline = Instant::now() + APPEND_TIME_MAX;
         let mut releases = Some(self.orphan_releases());
         let mut refusal = Ok(());
@@ -311,7 +333,11 @@ impl Files {
                 attempt += 1;
                 continue;
             }
-            let done = match file.with(|state| state.next_step(inline_max, Instant::now(), append_deadline))? {
+            let step = file.with(|state| match wanted {
+                WantedChanges::Closed if state.is_replacing_after_close() => Ok(CommitStep::Nothing),
+                _ => state.next_step(inline_max, Instant::now(), append_deadline),
+            });
+            let done = match step? {
                 CommitStep::Nothing => Ok(()),
                 CommitStep::WaitForAppend => {
                     tokio::time::sleep(APPEND_INTERVAL).await;

@@ -225,6 +225,7 @@ impl Files {
     }
 
     async fn empty(self: &Arc<Self>, file: &Arc<OpenFile>, kill_privileges: bool) -> Result<(), FsError> {
+        self.commit_before_emptying(file).await;
         loop {
             let is_damaged = self.has_damage_beyond(file, 0).await?;
             let is_emptied = file.with(|state| {
@@ -284,7 +285,8 @@ impl Files {
             file.with(|state| state.writers -= 1);
         }
         let has_changes = handle.mode.write && !file.is_clean() && !file.query(FileState::is_failing);
-        if has_changes && !self.table.is_orphan(inode) && !self.table.is_closing(inode) {
+        let is_scheduled = || self.table.is_closing(inode) && !file.query(FileState::is_replacing_after_close);
+        if has_changes && !self.table.is_orphan(inode) && !is_scheduled() {
             // The failure is logged. There is no handle left to report it to.
             let _ = Box::pin(self.commit(&file)).await;
         }

@@ -45,6 +45,11 @@ pub async fn run_all(job: &Job) {
     }
     directory_is_synced_after_an_early_close(job, &hasty).await;
     link_fails_at_an_early_close(job, &hasty).await;
+    for emptying in [Emptying::Open, Emptying::Truncate] {
+        for syncs_directory in [false, true] {
+            file_is_emptied_after_an_early_close(job, &hasty, emptying, syncs_directory).await;
+        }
+    }
 
     let options = MachineOptions { has_staging: true, ..MachineOptions::default() };
     let staging = Machine::boot(&job.world, "staging", options).await;
@@ -191,6 +196,42 @@ async fn link_fails_at_an_early_close(job: &Job, machine: &Machine) {
         names.assert_model_is(job, NEW).await;
     };
     futures::join!(repair, publish);
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Emptying {
+    Open,
+    Truncate,
+}
+
+/// Others read the closed content until the replacement is closed too.
+async fn file_is_emptied_after_an_early_close(job: &Job, machine: &Machine, emptying: Emptying, syncs_directory: bool) {
+    let Save { file, names } = begin_save(job, machine, WRITE).await;
+    let inode = file.inode;
+    file.close().await.unwrap();
+    let empty = async {
+        let truncate = matches!(emptying, Emptying::Open);
+        let file = SimFile::open(machine, inode, OpenMode { truncate, ..WRITE }).await.unwrap();
+        if !truncate {
+            file.truncate(0).await.unwrap();
+        }
+        file.write(0, &[OLD; 100]).await.unwrap();
+        file
+    };
+    let sync = async {
+        if syncs_directory {
+            sync_directory(machine, names.model.parent).await.unwrap();
+        }
+    };
+    let (file, ()) = futures::join!(empty, sync);
+    sleep(BEYOND_A_DEADLINE).await;
+    // The lookup recalls the delegation.
+    names.model(job).await;
+    let content = read_file(&job.observer, inode).await.unwrap();
+    assert!(content == vec![NEW; MODEL_BYTES], "{emptying:?} has left {} bytes", content.len());
+    file.write(100, &[OLD; 100]).await.unwrap();
+    file.close().await.unwrap();
+    assert_eq!(read_file(&job.observer, inode).await.unwrap(), [OLD; 200]);
 }
 
 /// The directory's `fsync` and its rename fail until the store is back.

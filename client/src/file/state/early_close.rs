@@ -21,6 +21,11 @@ impl FileState {
         self.version_at_close.is_some()
     }
 
+    /// Whether the changes are a new replacement, which only its own `close` may commit.
+    pub(crate) fn is_replacing_after_close(&self) -> bool {
+        self.is_replacing() && !self.is_closed_early() && !self.is_abandoned
+    }
+
     /// Records that this client has made all changes of the committed file so far.
     pub(crate) fn accept_version(&mut self) {
         self.version_at_close = self.version_at_close.map(|_| self.attr.version);

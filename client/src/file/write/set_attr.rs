@@ -45,6 +45,9 @@ impl Files {
         if let Some(size) = size
             && let Some(file) = self.table.find(inode)
         {
+            if size == 0 {
+                self.commit_before_emptying(&file).await;
+            }
             is_damaged = self.has_damage_beyond(&file, size).await?;
         }
         loop {
