@@ -3,17 +3,35 @@
 //! Not here: the use of these facts (`services/vfs/src/calling_thread.rs`).
 //! Invariant: a thread that is not visible gives `None`, never the facts of another thread.
 
+use std::iter::successors;
+use std::sync::OnceLock;
+
 use pando_client::job_names::IS_OWN_PROC;
 use pando_types::InodeId;
 use pando_vfs::{PendingSignal, SystemCall, ThreadId, ThreadInspector};
+use rustix::fs::{AtFlags, CWD, Statx, StatxFlags, statx};
 
 /// The position of `exit_code` among the fields of `/proc/TID/stat` that follow the name.
 const EXIT_CODE_FIELD: usize = 49;
 /// The most descriptors of a thread that are searched for a file. Each takes about 10 µs.
 const DESCRIPTORS_MAX: usize = 1 << 16;
+/// The most ancestors of a process. Reused process ids can make them form a cycle.
+const ANCESTORS_MAX: usize = 256;
 
 /// Reads `/proc/TID`.
-pub(crate) struct ProcInspector;
+#[derive(Default)]
+pub(crate) struct ProcInspector {
+    /// That of the mount, as `major:minor`.
+    device_number: OnceLock<String>,
+}
+
+impl ProcInspector {
+    pub(crate) fn set_device_number(&self, device_number: Option<&str>) {
+        if let Some(device_number) = device_number {
+            self.device_number.get_or_init(|| device_number.to_owned());
+        }
+    }
+}
 
 impl ThreadInspector for ProcInspector {
     fn current(&self) -> ThreadId {
@@ -51,20 +69,54 @@ impl ThreadInspector for ProcInspector {
     fn run_time_ns(&self, thread: ThreadId) -> Option<u64> {
         read(thread, "schedstat")?.split(' ').next()?.parse().ok()
     }
+
+    fn ancestry(&self, thread: ThreadId) -> Option<Vec<ThreadId>> {
+        let process = status_id(thread, "Tgid:")?;
+        Some(successors(Some(process), |child| status_id(*child, "PPid:")).take(ANCESTORS_MAX).collect())
+    }
+
+    fn descriptors(&self, thread: ThreadId, file: InodeId) -> Option<Vec<i32>> {
+        let device_number = self.device_number.get()?;
+        let is_file = |number: &i32| {
+            statx(CWD, descriptor_path(thread, *number), AtFlags::STATX_DONT_SYNC, StatxFlags::INO)
+                .is_ok_and(|found| is_status_of(&found, device_number, file))
+        };
+        let numbers = open_descriptors(thread)?;
+        Some(numbers.filter(|number| may_refer(thread, *number, file)).filter(is_file).collect())
+    }
+}
+
+/// `None` also for 0, which stands for a process that is not visible.
+fn status_id(thread: ThreadId, field: &str) -> Option<ThreadId> {
+    let id = read(thread, "status")?.lines().find_map(|line| line.strip_prefix(field))?.trim().parse().ok()?;
+    (id != 0).then_some(ThreadId(id))
 }
 
 /// The paths of a thread's descriptors that may refer to `inode`, beginning with the first argument
 /// of its system call. It asks no file system, because another one may hang.
 pub(crate) fn descriptors_for(thread: ThreadId, inode: InodeId) -> impl Iterator<Item = String> {
     let argument = read(thread, "syscall").and_then(|line| parse_argument(&line, 0));
-    let entries = std::fs::read_dir(format!("/proc/{}/fd", thread.0)).into_iter().flatten().flatten();
-    let numbers = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).take(DESCRIPTORS_MAX);
-    let may_refer = move |number: &i32| {
-        // Linux before 5.14 does not show the inode.
-        let is_other = |line: &str| line.strip_prefix("ino:").is_some_and(|found| found.trim().parse() != Ok(inode.0));
-        read(thread, &format!("fdinfo/{number}")).is_some_and(|facts| !facts.lines().any(is_other))
-    };
-    argument.into_iter().chain(numbers).filter(may_refer).map(move |number| format!("/proc/{}/fd/{number}", thread.0))
+    let numbers = argument.into_iter().chain(open_descriptors(thread).into_iter().flatten());
+    numbers.filter(move |number| may_refer(thread, *number, inode)).map(move |number| descriptor_path(thread, number))
+}
+
+pub(crate) fn is_status_of(status: &Statx, device_number: &str, inode: InodeId) -> bool {
+    status.stx_ino == inode.0 && format!("{}:{}", status.stx_dev_major, status.stx_dev_minor) == device_number
+}
+
+fn open_descriptors(thread: ThreadId) -> Option<impl Iterator<Item = i32>> {
+    let entries = std::fs::read_dir(format!("/proc/{}/fd", thread.0)).ok().filter(|_| *IS_OWN_PROC)?;
+    Some(entries.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok()).take(DESCRIPTORS_MAX))
+}
+
+/// Linux before 5.14 does not show the inode.
+fn may_refer(thread: ThreadId, descriptor: i32, inode: InodeId) -> bool {
+    let is_other = |line: &str| line.strip_prefix("ino:").is_some_and(|found| found.trim().parse() != Ok(inode.0));
+    read(thread, &format!("fdinfo/{descriptor}")).is_some_and(|facts| !facts.lines().any(is_other))
+}
+
+fn descriptor_path(thread: ThreadId, descriptor: i32) -> String {
+    format!("/proc/{}/fd/{descriptor}", thread.0)
 }
 
 fn read(thread: ThreadId, file: &str) -> Option<String> {
@@ -143,7 +195,7 @@ mod tests {
         ] {
             assert_eq!(parse_signal(status), signal, "{status}");
         }
-        assert_eq!(ProcInspector.signal(ThreadId(0)), None);
+        assert_eq!(ProcInspector::default().signal(ThreadId(0)), None);
     }
 
     #[test]
@@ -152,8 +204,8 @@ mod tests {
         let thread = ThreadId(cat.id());
         let is_in_read = (0..30_000).any(|_| {
             std::thread::sleep(std::time::Duration::from_millis(1));
-            ProcInspector.system_call(thread) == Some(SystemCall::Read)
-                && ProcInspector.is_runnable(thread) == Some(false)
+            ProcInspector::default().system_call(thread) == Some(SystemCall::Read)
+                && ProcInspector::default().is_runnable(thread) == Some(false)
         });
         cat.wait().unwrap();
         assert!(is_in_read);

@@ -133,8 +133,8 @@ impl HeldRequests {
 impl HeldRequest {
     fn is_dying(&self) -> bool {
         // No signal reaches a process that is closing its files at its exit.
-        (self.closes.is_some() && ProcInspector.exits_with_failure(self.thread) == Some(true))
-            || (self.is_interrupted && ProcInspector.signal(self.thread) == Some(PendingSignal::Fatal))
+        (self.closes.is_some() && ProcInspector::default().exits_with_failure(self.thread) == Some(true))
+            || (self.is_interrupted && ProcInspector::default().signal(self.thread) == Some(PendingSignal::Fatal))
     }
 }
 

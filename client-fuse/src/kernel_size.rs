@@ -21,7 +21,7 @@ use pando_types::InodeId;
 use pando_vfs::ShrunkFile;
 use rustix::fs::{AtFlags, Mode, OFlags, Statx, StatxFlags, open, statx};
 
-use crate::calling_process::descriptors_for;
+use crate::calling_process::{descriptors_for, is_status_of};
 use crate::waiting_threads::start_without_descriptors;
 
 /// The kernel can ignore the reply to a `statx` too, after another notification or a write.
@@ -83,10 +83,7 @@ impl OwnMount {
     }
 
     fn is_inode(&self, file: &OwnedFd, inode: InodeId) -> bool {
-        status(file, AtFlags::STATX_DONT_SYNC).is_ok_and(|found| {
-            let device_number = format!("{}:{}", found.stx_dev_major, found.stx_dev_minor);
-            found.stx_ino == inode.0 && device_number == self.device_number
-        })
+        status(file, AtFlags::STATX_DONT_SYNC).is_ok_and(|found| is_status_of(&found, &self.device_number, inode))
     }
 }
 

@@ -97,7 +97,9 @@ pub async fn take_over(
         }
     }
     let config = VfsConfig { passthrough: negotiation.wanted.passthrough, ..vfs_config(root, staged, &options) };
-    let fs = Vfs::new(client, config, Some(Arc::new(ProcInspector)));
+    let inspector = Arc::new(ProcInspector::default());
+    inspector.set_device_number(inherited.connection.device_number.as_deref());
+    let fs = Vfs::new(client, config, Some(inspector));
     if let Some(local_copies) = fs.local_copies()
         && !wants_passthrough(fs.client(), &options)
     {
@@ -155,10 +157,12 @@ fn start(
     let negotiation = Negotiation { wanted, acls: !options.squashes_everybody(), stack_depth };
 
     let config = VfsConfig { passthrough, ..vfs_config(root, staged, options) };
-    let adapter = Adapter::new(Vfs::new(client, config, Some(Arc::new(ProcInspector))), negotiation, runtime);
+    let inspector = Arc::new(ProcInspector::default());
+    let adapter = Adapter::new(Vfs::new(client, config, Some(inspector.clone())), negotiation, runtime);
     let session = open_session(adapter.clone(), &path, fuser_config(options)).map_err(refused)?;
     let offer = *adapter.offer.get().expect("a session begins with FUSE_INIT");
     let connection = KernelConnection { root, offer, negotiation, device_number: mount_table::fuse_device(&path) };
+    inspector.set_device_number(connection.device_number.as_deref());
     let device = connect_device(&adapter, &session, &connection, &path).map_err(refused)?;
     serve(adapter, session, device, connection, &path, options).map_err(refused)
 }

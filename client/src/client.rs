@@ -11,6 +11,7 @@ mod batches;
 mod cache_group;
 mod config;
 mod handles;
+mod lock_holders;
 mod outages;
 mod project_list;
 mod projects;
@@ -398,13 +399,13 @@ impl Client {
         size: Option<u64>,
         handle: Option<HandleId>,
     ) -> Result<Attr, FsError> {
-        self.check_no_panic()?;
+        self.begin_change().await?;
         // A truncation has a lease, and a change that only drops privileges cannot be undone.
         let follows_writes = size.is_none() && !change.kill_privileges;
         if follows_writes {
             self.shared.files.commit_shared(inode).await?;
         }
-        if let Some(attr) = self.shared.files.set_pending(inode, &change, size, handle).await? {
+        if let Some(attr) = self.shared.files.set_pending(inode, &change, size, handle, self.precondition()).await? {
             return Ok(attr);
         }
         if size.is_some() {
@@ -427,7 +428,7 @@ impl Client {
 
     /// Creates a file, directory, symbolic link or special file, without opening it.
     pub async fn create(&self, create: Create) -> Result<Attr, FsError> {
-        self.check_no_panic()?;
+        self.begin_change().await?;
         let (parent, name) = (create.parent, create.name.clone());
         if snapshots::is_virtual(parent, &name) {
             return Box::pin(self.create_virtual(create)).await;
@@ -454,7 +455,7 @@ impl Client {
     /// Removes the name of a non-directory and returns its inode. An inode that this client has
     /// open lives until its last close.
     pub async fn unlink(&self, parent: InodeId, name: &FileName) -> Result<InodeId, FsError> {
-        self.check_no_panic()?;
+        self.begin_change().await?;
         let unlink_guard = self.shared.files.block_opens(self.namespace.hints().hint(parent, name));
         self.namespace.hints().forget(parent, name);
         let unlinked = self.namespace.unlink(parent, name, unlink_guard.inode()).await?;
@@ -466,7 +467,7 @@ impl Client {
 
     /// Removes an empty directory.
     pub async fn rmdir(&self, parent: InodeId, name: &FileName) -> Result<(), FsError> {
-        self.check_no_panic()?;
+        self.begin_change().await?;
         if snapshots::is_virtual(parent, name) {
             return self.rmdir_virtual(parent, name).await;
         }
@@ -483,7 +484,7 @@ impl Client {
         new_name: &FileName,
         mode: RenameMode,
     ) -> Result<Renamed, FsError> {
-        self.check_no_panic()?;
+        self.begin_change().await?;
         snapshots::check_rename(name, new_name)?;
         let withdraws = parent == new_parent && mode != RenameMode::Exchange && is_withdrawn_name(new_name);
         self.prepare_rename(parent, name, withdraws).await?;
@@ -542,7 +543,7 @@ impl Client {
 
     /// Creates a hard link, after committing the file's bytes.
     pub async fn link(&self, inode: InodeId, parent: InodeId, name: &FileName) -> Result<Attr, FsError> {
-        self.check_no_panic()?;
+        self.begin_change().await?;
         snapshots::check_link(name)?;
         self.prepare_file(inode).await?;
         let linked = self.namespace.link(inode, parent, name).await;
@@ -615,14 +616,14 @@ impl Client {
         value: Vec<u8>,
         mode: XattrMode,
     ) -> Result<(), FsError> {
-        self.check_no_panic()?;
+        self.begin_change().await?;
         self.commit_before_xattr(inode, name).await?;
         self.namespace.setxattr(inode, name, value, mode).await
     }
 
     /// Removes an extended attribute.
     pub async fn removexattr(&self, inode: InodeId, name: &XattrName) -> Result<(), FsError> {
-        self.check_no_panic()?;
+        self.begin_change().await?;
         self.commit_before_xattr(inode, name).await?;
         self.namespace.removexattr(inode, name).await
     }

@@ -12,7 +12,9 @@
 //! that client sees them. If the lock is lost first, they are never committed (`file/fencing.rs`).
 
 mod delayed;
+mod holders;
 mod reclaim;
+mod waiting;
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,9 +27,8 @@ use futures::stream::{self, StreamExt};
 use pando_metaclient::check_no_panic;
 use pando_metaclient::mount_state::{MountState, Saved, StateKind, StateRecord};
 use pando_metaclient::{BootInstant, Meta};
-use pando_metrics::Wait;
 use pando_tasks::{Worker, WorkerGroup, WorkerKind};
-use pando_types::file_lock::{Flavour, Lock, LockChange, LockReply, LockTable, Owner, WaitGraph};
+use pando_types::file_lock::{Flavour, Lock, LockChange, LockReply, LockTable, WaitGraph};
 use pando_types::limits::LOCKS_PER_FILE_MAX;
 use pando_types::request::ChangeHints;
 use pando_types::{Errno, ErrorKind, FsError, InodeId, SessionId, ShardId};
@@ -36,6 +37,9 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, Semaphore};
 
 use self::delayed::DelayedUnlock;
+pub use self::holders::LockHolder;
+use self::holders::{ExclusiveFiles, LockStanding};
+use self::waiting::REMOTE_WAITS_MAX;
 use crate::cache::recent::Recent;
 use crate::file::Files;
 use crate::namespace::Namespace;
@@ -52,12 +56,6 @@ const IDLE_TIME_MAX: Duration = Duration::from_secs(10);
 const FILES_MAX: usize = 16 << 10;
 /// Files that are handed back at the same time.
 const HAND_BACK_MAX: usize = 64;
-/// A waiter tries again after this time, even without a notification.
-const WAIT_MAX: Duration = Duration::from_secs(1);
-/// The most concurrent waits at shards, well below a connection's request limit. Further waiters
-/// try again after [`WAIT_PAUSE`].
-const REMOTE_WAITS_MAX: usize = 256;
-const WAIT_PAUSE: Duration = Duration::from_millis(100);
 /// The time between two sweeps for idle files. A sweep visits every file.
 const SWEEP_PAUSE: Duration = Duration::from_secs(1);
 
@@ -68,8 +66,9 @@ pub struct Locks {
     namespace: Namespace,
     open_files: Arc<Files>,
     files: DashMap<InodeId, Arc<LockedFile>>,
-    /// The shards with files whose home is this client, and when the last answered request was sent
-    /// to each. Each has a task that sweeps its files.
+    exclusive: Arc<ExclusiveFiles>,
+    /// The shards with files whose home is this client or that it has locked exclusively, and when
+    /// the last answered request was sent to each. Each has a task that sweeps its files.
     shards: Mutex<HashMap<ShardId, Option<BootInstant>>>,
     /// Which owners wait for which, to detect deadlocks.
     pub(crate) waits: Mutex<WaitGraph>,
@@ -97,6 +96,7 @@ struct LockedFile {
     inode: InodeId,
     mount_state: MountState,
     open_files: Arc<Files>,
+    exclusive: Arc<ExclusiveFiles>,
     /// A call to hand the locks back waits for `requesting`.
     is_recalled: AtomicBool,
     state: Mutex<FileLockState>,
@@ -125,6 +125,8 @@ struct FileLockState {
     used: Option<BootInstant>,
     /// Their locks are still in `table`.
     delayed: VecDeque<DelayedUnlock>,
+    /// How [`ExclusiveFiles`] lists the file.
+    standing: Option<LockStanding>,
     /// The content of `record`.
     saved: Option<SavedLocks>,
     record: StateRecord,
@@ -197,6 +199,11 @@ impl FileLockState {
         Ok(())
     }
 
+    /// Whether a long silence of the file's shard must be noticed.
+    fn needs_watching(&self) -> bool {
+        self.home || has_exclusive(self.table.locks())
+    }
+
     /// Whether there is an exclusive lock that is held, and one that is lost.
     fn exclusive_locks(&self) -> [bool; 2] {
         [&self.table, &self.lost].map(|table| has_exclusive(table.locks()))
@@ -212,6 +219,7 @@ impl LockedFile {
         let mut state = self.state.lock();
         let [was_held, was_lost] = state.exclusive_locks();
         let result = visit(&mut state);
+        self.exclusive.update(self.inode, &mut state);
         let [is_held, is_lost] = state.exclusive_locks();
         if !is_held && (was_held || was_lost && !is_lost) {
             // An unlock counts even if an older lost lock is still there.
@@ -271,6 +279,7 @@ impl Locks {
             namespace,
             open_files,
             files,
+            exclusive: Arc::default(),
             shards,
             waits,
             remote_waits,
@@ -299,8 +308,10 @@ impl Locks {
             for lock in locks {
                 table.take(lock);
             }
-            *self.file(inode).state.lock() = FileLockState { table, session, home, record, ..FileLockState::default() };
-            if home {
+            let mut state = FileLockState { table, session, home, record, ..FileLockState::default() };
+            self.exclusive.update(inode, &mut state);
+            *self.file(inode).state.lock() = state;
+            if self.file(inode).state.lock().needs_watching() {
                 self.watch_shard(self.meta.shard(inode), None);
             }
         }
@@ -436,6 +447,9 @@ impl Locks {
                         state.table.take(wanted);
                         state.check_upgrade(&wanted)
                     })?;
+                    if wanted.exclusive {
+                        self.watch_shard(self.meta.shard(inode), Some(sent));
+                    }
                     self.open_files.prepare_for_lock(inode).await?;
                     if wanted.exclusive {
                         self.open_files.fence(inode, session, true);
@@ -562,41 +576,13 @@ impl Locks {
         Ok(blocker)
     }
 
-    /// Waits until it is worth trying `wanted` again after `blocker` conflicted with it. Safe to
-    /// cancel. With `detect`, fails with EDEADLK if the blocker's owner waits for this owner.
-    pub async fn wait(&self, inode: InodeId, wanted: Lock, blocker: Lock, detect: bool) -> Result<(), FsError> {
-        check_no_panic(self.meta.supervisor())?;
-        let begin = |blockers| detect.then(|| WaitGuard::begin(&self.waits, wanted.owner, blockers)).transpose();
-        let known =
-            self.files.get(&inode).map(|file| file.clone()).filter(|file| file.with(|state| state.grants(&wanted)));
-        if let Some(file) = known {
-            let changed = file.changed.notified();
-            tokio::pin!(changed);
-            changed.as_mut().enable();
-            let blockers: BTreeSet<Owner> =
-                file.with(|state| state.table.blockers(&wanted).map(|held| held.owner).collect());
-            if !blockers.is_empty() {
-                let _waiting = begin(blockers)?;
-                let _ = Wait::FileLock.during(tokio::time::timeout(WAIT_MAX, changed)).await;
-            }
-            return Ok(());
-        }
-        let _waiting = begin(BTreeSet::from([blocker.owner]))?;
-        match self.remote_waits.try_acquire() {
-            Ok(_permit) => Wait::FileLock.during(self.meta.blocker(inode, wanted, true, detect)).await.map(|_| ()),
-            Err(_) => {
-                Wait::FileLock.during(tokio::time::sleep(WAIT_PAUSE)).await;
-                Ok(())
-            }
-        }
-    }
-
     fn file(&self, inode: InodeId) -> Arc<LockedFile> {
         let entry = self.files.entry(inode).or_insert_with(|| {
             Arc::new(LockedFile {
                 inode,
                 mount_state: self.meta.mount_state().clone(),
                 open_files: self.open_files.clone(),
+                exclusive: self.exclusive.clone(),
                 is_recalled: AtomicBool::new(false),
                 state: Mutex::default(),
                 requesting: tokio::sync::Mutex::default(),
@@ -717,39 +703,27 @@ impl Locks {
         let idle = self.home_files().filter(|(of, file)| *of == shard && file.1.with(|state| is_idle(state)));
         let idle: Vec<InodeId> = idle.map(|(_, (inode, _))| inode).collect();
         stream::iter(idle).for_each_concurrent(HAND_BACK_MAX, |inode| self.hand_back(inode)).await;
-        let left: BTreeSet<ShardId> = self.home_files().map(|(of, _)| of).collect();
+        let left = self.shards_to_watch();
         // A split may have moved files to a shard that is not watched yet.
         left.iter().filter(|other| **other != shard).for_each(|other| self.watch_shard(*other, None));
         let mut shards = self.shards.lock();
         // Check again under the mutex, which a call takes after it becomes a file's home.
-        let has_files = self.home_files().any(|(of, _)| of == shard);
+        let has_files = self.shards_to_watch().contains(&shard);
         if !has_files {
             shards.remove(&shard);
         }
         has_files
     }
 
+    fn shards_to_watch(&self) -> BTreeSet<ShardId> {
+        let watched = self.files.iter().filter(|entry| entry.value().state.lock().needs_watching());
+        watched.map(|entry| self.meta.shard(*entry.key())).collect()
+    }
+
     /// The files whose home is this client, with their shards.
     fn home_files(&self) -> impl Iterator<Item = (ShardId, (InodeId, Arc<LockedFile>))> {
         let all = self.files.iter().filter(|entry| entry.value().with(|state| state.home));
         all.map(|entry| (self.meta.shard(*entry.key()), (*entry.key(), entry.value().clone())))
-    }
-}
-
-/// Registers a wait for deadlock detection until it is dropped.
-struct WaitGuard<'a>(&'a Mutex<WaitGraph>, u64);
-
-impl<'a> WaitGuard<'a> {
-    /// Fails with EDEADLK if the wait would close a cycle.
-    fn begin(waits: &'a Mutex<WaitGraph>, waiter: Owner, blockers: BTreeSet<Owner>) -> Result<WaitGuard<'a>, FsError> {
-        let number = waits.lock().begin(waiter, blockers).ok_or(Errno::EDEADLK)?;
-        Ok(WaitGuard(waits, number))
-    }
-}
-
-impl Drop for WaitGuard<'_> {
-    fn drop(&mut self) {
-        self.0.lock().end(self.1);
     }
 }
 

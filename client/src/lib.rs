@@ -43,6 +43,8 @@ pub use file::handle::{HandleId, OpenMode, Opened, SeekTo};
 #[doc(hidden)]
 pub use file::take_over::{InheritedHandle, StoredFiles};
 pub use file::unstored::Unstored;
+#[doc(hidden)]
+pub use file_locks::LockHolder;
 pub use file_locks::{Locking, Locks};
 pub use group::config::CacheGroupConfig;
 pub use memory::jobs::Jobs;

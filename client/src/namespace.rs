@@ -88,6 +88,11 @@ impl Namespace {
         Namespace { meta: self.meta.until(is_given_up), shared: self.shared.clone() }
     }
 
+    /// See [`Meta::with_precondition`].
+    pub(crate) fn with_precondition(&self, precondition: pando_metaclient::Precondition) -> Namespace {
+        Namespace { meta: self.meta.with_precondition(precondition), shared: self.shared.clone() }
+    }
+
     /// See [`Meta::recording`].
     pub(crate) fn recording(&self, record: Arc<ChangeRecord>) -> Namespace {
         Namespace { meta: self.meta.recording(record), shared: self.shared.clone() }

@@ -13,6 +13,7 @@ mod journals;
 mod late_changes;
 mod link;
 mod logs;
+mod lost_locks;
 mod machine;
 mod mapped_rows;
 mod members;
@@ -62,7 +63,7 @@ fn scenario(name: &str) -> Scenario {
             Scenario { faults: vec![Fault::BrokenLink], rounds: 3, needs_three_nodes: true, ..scenario("pauses") }
         }
         "slow_disks" => Scenario { faults: vec![Fault::SlowDisk], rounds: 2, ..scenario("broken_links") },
-        "cut_off_files" | "first_write" | "common_outages" => scenario("pauses"),
+        "cut_off_files" | "lost_locks" | "first_write" | "common_outages" => scenario("pauses"),
         "crashed_buffers" => Scenario { waits: true, mostly_stages: true, ..outages },
         "crashed_logs" | "crashed_files" => {
             let crashes = [Fault::Crash, Fault::Crash, Fault::Crash, Fault::LateSuccessor, Fault::ReplacementInMemory];
@@ -109,6 +110,7 @@ pub async fn run_scenario(name: &str, world: Arc<World>) {
         "first_write" => return cut_off::write_first_in_cuts(&job).await,
         "common_outages" => return common_outages::keep_the_order_of_calls(&job).await,
         "cut_off_files" => return cut_off::keep_files(&job).await,
+        "lost_locks" => return lost_locks::run(&job).await,
         "repeated" => return repeated_calls::run(&job).await,
         "ordered" => return ordered_calls::run_without_faults(&job).await,
         "ordered_with_faults" => {
@@ -263,6 +265,11 @@ fn unknown_outcome_at_level_3_is_an_error_and_no_guess() {
 #[test]
 fn commits_and_locks_stay_right_in_rare_orders_of_events() {
     run_seeds("writers/races", 2);
+}
+
+#[test]
+fn program_that_has_lost_a_lock_changes_no_other_file() {
+    run_seeds("writers/lost_locks", 4);
 }
 
 #[test]

@@ -227,6 +227,14 @@ impl ThreadInspector for FakeKernel {
         None
     }
 
+    fn ancestry(&self, _: ThreadId) -> Option<Vec<ThreadId>> {
+        None
+    }
+
+    fn descriptors(&self, _: ThreadId, _: InodeId) -> Option<Vec<i32>> {
+        None
+    }
+
     fn supplementary_groups(&self, _: ThreadId) -> Option<Vec<u32>> {
         None
     }

@@ -46,7 +46,7 @@ impl Client {
             true => {}
             false => self.meta().join(inode).await?,
         }
-        self.shared.files.open(&self.namespace, inode, mode, view).await
+        self.shared.files.open(&self.namespace, inode, mode, view, self.precondition()).await
     }
 
     /// The attributes of an open file as its reads see it. Asks no server.
@@ -125,6 +125,9 @@ impl Client {
         data: &[u8],
         kill_privileges: bool,
     ) -> Option<Result<usize, FsError>> {
+        if self.precondition().can_fail() && self.shared.locks.has_any_doubtful() {
+            return None;
+        }
         self.shared.files.try_write(handle, offset, data, kill_privileges)
     }
 
@@ -191,7 +194,7 @@ impl Client {
     /// Allocates, punches or zeroes a range. `mode` holds Linux's FALLOC_FL bits: none, KEEP_SIZE,
     /// PUNCH_HOLE with KEEP_SIZE, or ZERO_RANGE. EOPNOTSUPP for others.
     pub async fn fallocate(&self, handle: HandleId, mode: i32, offset: u64, length: u64) -> Result<(), FsError> {
-        self.shared.files.fallocate(handle, mode, offset, length).await
+        self.shared.files.fallocate(handle, mode, offset, length, self.precondition()).await
     }
 
     /// Copies the bytes that a file has in an imported object into the store. The file keeps its

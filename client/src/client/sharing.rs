@@ -94,7 +94,7 @@ impl Client {
         data: &[u8],
         kill_privileges: bool,
     ) -> Result<usize, FsError> {
-        self.shared.files.write(handle, offset, data, kill_privileges).await
+        self.shared.files.write(handle, offset, data, kill_privileges, self.precondition()).await
     }
 
     /// Commits an append if other clients append too, so that their later ones come after it.

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures::StreamExt;
+use pando_metaclient::Precondition;
 use pando_metaclient::mount_state::MountState;
 use pando_metaclient::sent_commit::SentCommit;
 use pando_segments::{Fault, Store, StoreFaults, StoreOperation};
@@ -71,7 +72,7 @@ impl Setup {
     }
 
     async fn write(&self, handle: HandleId, offset: usize, data: &[u8]) {
-        assert_eq!(self.files.write(handle, offset as u64, data, false).await, Ok(data.len()));
+        assert_eq!(self.files.write(handle, offset as u64, data, false, &Precondition::NONE).await, Ok(data.len()));
     }
 
     async fn close(&self, handle: HandleId) -> Result<(), FsError> {
@@ -141,20 +142,22 @@ async fn change(setup: &Setup, handle: HandleId, random: &mut Random, reference:
     match random.below(10) {
         0 => {
             let change = AttrChange::default();
-            let set =
-                setup.files.set_pending(inode_of(setup, handle), &change, Some(offset as u64), Some(handle)).await;
+            let set = setup
+                .files
+                .set_pending(inode_of(setup, handle), &change, Some(offset as u64), Some(handle), &Precondition::NONE)
+                .await;
             assert_eq!(set.unwrap().unwrap().size, offset as u64);
             reference.resize(offset, 0);
         }
         1 => {
-            setup.files.fallocate(handle, 3, offset as u64, length as u64).await.unwrap();
+            setup.files.fallocate(handle, 3, offset as u64, length as u64, &Precondition::NONE).await.unwrap();
             let end = (offset + length).min(reference.len());
             if offset < end {
                 reference[offset..end].fill(0);
             }
         }
         2 => {
-            setup.files.fallocate(handle, 0x10, offset as u64, length as u64).await.unwrap();
+            setup.files.fallocate(handle, 0x10, offset as u64, length as u64, &Precondition::NONE).await.unwrap();
             reference.resize(reference.len().max(offset + length), 0);
             reference[offset..offset + length].fill(0);
         }
@@ -370,7 +373,7 @@ async fn inline_commit_keeps_concurrent_writes_of_another_client() {
     );
     let theirs = other.open_for_test(InodeId(1), READ_WRITE).await.unwrap().handle;
     setup.write(handle, 0, b"ours").await;
-    other.write(theirs, 10, b"theirs", false).await.unwrap();
+    other.write(theirs, 10, b"theirs", false, &Precondition::NONE).await.unwrap();
     setup.files.fsync(handle).await.unwrap();
     other.fsync(theirs).await.unwrap();
     let both = [&b"ours"[..], &[0; 6], b"theirs", &[0; 14]].concat();
@@ -400,11 +403,15 @@ async fn attributes_of_a_dirty_file_are_shown_at_once_and_committed_with_its_byt
     let setup = setup(64 * MIB).await;
     let handle = setup.create(1).await;
     let none = AttrChange::default();
-    assert_eq!(setup.files.set_pending(InodeId(1), &none, None, None).await, Ok(None), "not deferred if clean");
+    assert_eq!(
+        setup.files.set_pending(InodeId(1), &none, None, None, &Precondition::NONE).await,
+        Ok(None),
+        "not deferred if clean"
+    );
     setup.write(handle, 0, &[1; 5000]).await;
     let mtime = pando_types::Timestamp(123_456_789);
     let change = AttrChange { mode: Some(0o600), mtime: Some(pando_types::command::SetTime::At(mtime)), ..none };
-    let shown = setup.files.set_pending(InodeId(1), &change, None, None).await.unwrap().unwrap();
+    let shown = setup.files.set_pending(InodeId(1), &change, None, None, &Precondition::NONE).await.unwrap().unwrap();
     assert_eq!((shown.mode, shown.mtime, shown.size), (0o600, mtime, 5000));
     assert_eq!(setup.server.attr(InodeId(1)).mode, 0o644);
     assert!(setup.files.any_uncommitted());
@@ -428,7 +435,10 @@ async fn failed_upload_is_reported_once_per_handle_and_retried() {
         setup.write(second, size / 2, &data[size / 2..]).await;
         assert!(setup.files.fsync(first).await.is_err());
         setup.faults.clear();
-        assert!(setup.files.write(second, 0, b"x", false).await.is_err(), "reported to the other handle");
+        assert!(
+            setup.files.write(second, 0, b"x", false, &Precondition::NONE).await.is_err(),
+            "reported to the other handle"
+        );
         assert_eq!(setup.files.fsync(second).await, Ok(()), "reported only once, and no bytes were lost");
         assert!(setup.read_elsewhere(1).await == data);
         setup.close(first).await.unwrap();
@@ -550,7 +560,7 @@ async fn writers_continue_after_the_store_recovers() {
     let write_all = async {
         for (at, part) in data.chunks(MIB).enumerate() {
             // This program ignores all errors.
-            while setup.files.write(handle, (at * MIB) as u64, part, false).await.is_err() {}
+            while setup.files.write(handle, (at * MIB) as u64, part, false, &Precondition::NONE).await.is_err() {}
         }
     };
     let come_back = async {
@@ -635,8 +645,11 @@ async fn unanswered_commit_is_not_reported_as_success() {
         }
         setup.server.hides_fates.store(false, Ordering::Relaxed);
         assert!(setup.files.fsync(handle).await.is_err());
-        assert!(setup.files.write(handle, 0, b"x", false).await.is_err());
-        let set = setup.files.set_pending(InodeId(1), &AttrChange::default(), Some(0), Some(handle)).await;
+        assert!(setup.files.write(handle, 0, b"x", false, &Precondition::NONE).await.is_err());
+        let set = setup
+            .files
+            .set_pending(InodeId(1), &AttrChange::default(), Some(0), Some(handle), &Precondition::NONE)
+            .await;
         assert_eq!(set.unwrap().unwrap().size, 0);
         setup.write(handle, 0, b"again").await;
         assert_eq!(setup.files.fsync(handle).await, Ok(()));
@@ -679,11 +692,11 @@ async fn remote_change_is_not_mistaken_for_a_local_commit() {
     setup.files.fsync(handle).await.unwrap();
     assert!(setup.read_all(handle).await == data);
     let (size, none) = (Some(2 * MIB as u64), AttrChange::default());
-    setup.files.set_pending(InodeId(1), &none, size, Some(handle)).await.unwrap();
+    setup.files.set_pending(InodeId(1), &none, size, Some(handle), &Precondition::NONE).await.unwrap();
     let config = Buffers { bytes: 16 * MIB as u64, ..Buffers::default() };
     let other = Files::start(setup.server.clone(), setup.store.clone(), config, false);
     let theirs = other.open_for_test(InodeId(1), READ_WRITE).await.unwrap().handle;
-    other.fallocate(theirs, 3, 0, MIB as u64).await.unwrap();
+    other.fallocate(theirs, 3, 0, MIB as u64, &Precondition::NONE).await.unwrap();
     other.fsync(theirs).await.unwrap();
     data[..MIB].fill(0);
     setup.files.fsync(handle).await.unwrap();
@@ -721,9 +734,9 @@ async fn file_with_lost_bytes_defers_no_attribute_change() {
     setup.server.hides_fates.store(false, Ordering::Relaxed);
     assert!(setup.files.fsync(handle).await.is_err());
     let mode = AttrChange { mode: Some(0o600), ..AttrChange::default() };
-    assert_eq!(setup.files.set_pending(InodeId(1), &mode, None, None).await, Ok(None));
-    assert!(setup.files.set_pending(InodeId(1), &mode, Some(10), None).await.is_err());
-    let emptied = setup.files.set_pending(InodeId(1), &mode, Some(0), None).await.unwrap();
+    assert_eq!(setup.files.set_pending(InodeId(1), &mode, None, None, &Precondition::NONE).await, Ok(None));
+    assert!(setup.files.set_pending(InodeId(1), &mode, Some(10), None, &Precondition::NONE).await.is_err());
+    let emptied = setup.files.set_pending(InodeId(1), &mode, Some(0), None, &Precondition::NONE).await.unwrap();
     assert_eq!(emptied.map(|attr| attr.size), Some(0));
 }
 
@@ -759,7 +772,7 @@ async fn read_refetches_the_map_after_a_remote_rewrite() {
         false,
     );
     let writing = other.open_for_test(InodeId(1), OpenMode { truncate: true, ..READ_WRITE }).await.unwrap().handle;
-    other.write(writing, 0, &[2; 2 * MIB], false).await.unwrap();
+    other.write(writing, 0, &[2; 2 * MIB], false, &Precondition::NONE).await.unwrap();
     other.flush(writing).await.unwrap();
     for segment in old {
         setup.store.delete(segment).await.unwrap();
@@ -788,7 +801,10 @@ async fn remote_truncation_during_prefetch_gives_a_correct_prefix() {
     let config = Buffers { bytes: 64 * MIB as u64, ..Buffers::default() };
     let other = Files::start(setup.server.clone(), setup.store.clone(), config, false);
     let writing = other.open_for_test(InodeId(1), READ_WRITE).await.unwrap().handle;
-    other.set_pending(InodeId(1), &AttrChange::default(), Some(20 * MIB as u64), Some(writing)).await.unwrap();
+    other
+        .set_pending(InodeId(1), &AttrChange::default(), Some(20 * MIB as u64), Some(writing), &Precondition::NONE)
+        .await
+        .unwrap();
     other.flush(writing).await.unwrap();
     for segment in old.difference(&setup.server.segments_of(InodeId(1))) {
         setup.store.delete(*segment).await.unwrap();
@@ -809,7 +825,11 @@ async fn truncation_before_the_commit_deletes_uploaded_segments() {
     let handle = setup.create(1).await;
     setup.write(handle, 0, &[1; 9 * MIB]).await;
     eventually("full blocks are stored while the writer goes on", async || setup.objects().await.len() == 2).await;
-    setup.files.set_pending(InodeId(1), &AttrChange::default(), Some(0), Some(handle)).await.unwrap();
+    setup
+        .files
+        .set_pending(InodeId(1), &AttrChange::default(), Some(0), Some(handle), &Precondition::NONE)
+        .await
+        .unwrap();
     eventually("unused segments are deleted", async || setup.objects().await.is_empty()).await;
     setup.write(handle, 0, b"x").await;
     setup.close(handle).await.unwrap();
@@ -920,11 +940,11 @@ async fn invalid_handles_and_arguments_are_refused() {
     let handle = setup.create(1).await;
     let reading = setup.open(1, READ).await;
     let errno = |result: Result<usize, FsError>| result.unwrap_err().errno;
-    assert_eq!(errno(setup.files.write(reading, 0, b"x", false).await), Errno::EBADF);
-    assert_eq!(errno(setup.files.write(handle, FILE_BYTES_MAX, b"x", false).await), Errno::EFBIG);
-    assert_eq!(errno(setup.files.write(HandleId(99), 0, b"x", false).await), Errno::EBADF);
+    assert_eq!(errno(setup.files.write(reading, 0, b"x", false, &Precondition::NONE).await), Errno::EBADF);
+    assert_eq!(errno(setup.files.write(handle, FILE_BYTES_MAX, b"x", false, &Precondition::NONE).await), Errno::EFBIG);
+    assert_eq!(errno(setup.files.write(HandleId(99), 0, b"x", false, &Precondition::NONE).await), Errno::EBADF);
     for mode in [0x08, 0x20, 0x02] {
-        let refused = setup.files.fallocate(handle, mode, 0, 1).await.unwrap_err();
+        let refused = setup.files.fallocate(handle, mode, 0, 1, &Precondition::NONE).await.unwrap_err();
         assert_eq!(refused.errno, Errno::EOPNOTSUPP, "{mode:#x}");
     }
     assert_eq!(setup.files.seek(handle, 0, SeekTo::Data).await.unwrap_err().errno, Errno::ENXIO);

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use ahash::RandomState;
 use dashmap::{DashMap, DashSet};
 use futures::future::BoxFuture;
+use pando_metaclient::Precondition;
 use pando_metaclient::clock::now;
 use pando_metaclient::mount_state::{MountState, StateRecord, WriteBuffers};
 use pando_tasks::WorkerGroup;
@@ -138,6 +139,7 @@ impl Files {
         inode: InodeId,
         mode: OpenMode,
         view: OpenView,
+        precondition: &Precondition,
     ) -> Result<Opened, FsError> {
         self.table.enter(inode).await;
         // The guard undoes the count if the open fails or is cancelled.
@@ -169,7 +171,7 @@ impl Files {
         }
         if mode.truncate {
             file.query(|state| state.check_no_lost_lock())?;
-            self.empty(&file, mode.kill_privileges).await?;
+            self.empty(&file, mode.kill_privileges, precondition).await?;
         }
         Ok(self.opened(guard, file, mode))
     }
@@ -224,10 +226,16 @@ impl Files {
         OpenFile::new(inode, state, self.uncommitted.clone(), self.mount_state.for_file(inode), self.losses.clone())
     }
 
-    async fn empty(self: &Arc<Self>, file: &Arc<OpenFile>, kill_privileges: bool) -> Result<(), FsError> {
+    async fn empty(
+        self: &Arc<Self>,
+        file: &Arc<OpenFile>,
+        kill_privileges: bool,
+        precondition: &Precondition,
+    ) -> Result<(), FsError> {
         self.commit_before_emptying(file).await;
         loop {
             let is_damaged = self.has_damage_beyond(file, 0).await?;
+            precondition.check().await?;
             let is_emptied = file.with(|state| {
                 if self.lacks_lease(state, FileRange::ALL) {
                     return false;

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use pando_metaclient::Precondition;
 use pando_metaclient::mount_state::MountState;
 use pando_segments::{Fault, Store, StoreOperation};
 use pando_types::{Errno, FsError, InodeId};
@@ -81,7 +82,7 @@ impl Setup {
 async fn write(files: &Arc<Files>, data: &[u8]) -> Result<(), FsError> {
     let handle = files.open_for_test(FILE, STAGED).await?.handle;
     for (at, part) in data.chunks(MIB).enumerate() {
-        files.write(handle, (at * MIB) as u64, part, false).await?;
+        files.write(handle, (at * MIB) as u64, part, false, &Precondition::NONE).await?;
     }
     let flushed = files.flush(handle).await;
     files.release(handle).await;
@@ -201,7 +202,7 @@ async fn blocks_are_spilled_where_memory_is_short_and_stored_before_the_close() 
     setup.faults.inject(StoreOperation::Put, Fault::Slow(Duration::from_secs(1)), u32::MAX);
     let handle = staging_client.open_for_test(FILE, OpenMode { staged: false, ..STAGED }).await.unwrap().handle;
     for (at, part) in data.chunks(MIB).enumerate() {
-        staging_client.write(handle, (at * MIB) as u64, part, false).await.unwrap();
+        staging_client.write(handle, (at * MIB) as u64, part, false, &Precondition::NONE).await.unwrap();
     }
     let spilled = std::fs::read_dir(setup.disk.path().join("spilled-test")).unwrap();
     let is_there =
@@ -275,7 +276,7 @@ async fn file_whose_staged_segment_is_lost_fails_fsync_and_is_not_published() {
     setup.faults.inject(StoreOperation::Put, Fault::Deny, u32::MAX);
     let client = setup.staging_client().await;
     let handle = client.open_for_test(FILE, STAGED).await.unwrap().handle;
-    client.write(handle, 0, &[1; 100_000], false).await.unwrap();
+    client.write(handle, 0, &[1; 100_000], false, &Precondition::NONE).await.unwrap();
     client.fsync(handle).await.unwrap();
     let disk = client.segments.staging.as_ref().unwrap();
     for segment in setup.server.segments_of(FILE) {

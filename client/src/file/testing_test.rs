@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex};
 
 use futures::future::BoxFuture;
 use pando_metaclient::BootInstant;
+use pando_metaclient::Precondition;
 use pando_metaclient::sent_commit::{CommitFate, CommitId, SentCommit};
 use pando_segments::{Store, StoreConfig, StoreFaults, StoreRetryPolicy, Writer, format};
 use pando_tasks::Supervisor;
@@ -431,6 +432,6 @@ pub(crate) fn server() -> Arc<FakeServer> {
 impl Files {
     /// Opens an inode through the same metadata that the background work uses.
     pub(crate) async fn open_for_test(self: &Arc<Self>, inode: InodeId, mode: OpenMode) -> Result<Opened, FsError> {
-        self.open(&*self.metadata, inode, mode, crate::file::handle::OpenView::Current).await
+        self.open(&*self.metadata, inode, mode, crate::file::handle::OpenView::Current, &Precondition::NONE).await
     }
 }

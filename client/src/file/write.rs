@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use pando_metaclient::Precondition;
 use pando_metaclient::clock::now;
 use pando_types::limits::FILE_BYTES_MAX;
 use pando_types::request::FileIntent;
@@ -124,9 +125,10 @@ impl Files {
         offset: u64,
         data: &[u8],
         kill_privileges: bool,
+        precondition: &Precondition,
     ) -> Result<usize, FsError> {
         let whole = WritePart::whole(offset, data, kill_privileges);
-        self.write_in_steps(id, whole).await
+        self.write_in_steps(id, whole, precondition).await
     }
 
     /// Waits until the file's project allows a write.
@@ -153,10 +155,15 @@ impl Files {
         pages: &PageWrite,
     ) -> Result<bool, FsError> {
         let part = WritePart { pages: Some(pages), ..WritePart::whole(offset, data, false) };
-        self.write_step(handle, part).await
+        self.write_step(handle, part, &Precondition::NONE).await
     }
 
-    async fn write_in_steps(self: &Arc<Self>, id: HandleId, whole: WritePart<'_>) -> Result<usize, FsError> {
+    async fn write_in_steps(
+        self: &Arc<Self>,
+        id: HandleId,
+        whole: WritePart<'_>,
+        precondition: &Precondition,
+    ) -> Result<usize, FsError> {
         let WritePart { offset, data, .. } = whole;
         let handle = self.admit_write(id, offset, data.len()).await?;
         let _appending = (handle.mode.append && data.len() > STEP_BYTES).then(|| AppendGuard(&handle));
@@ -165,7 +172,7 @@ impl Files {
             let to = data.len().min(done + STEP_BYTES);
             let (is_first, is_last) = (done == 0, to == data.len());
             let part = WritePart { offset: offset + done as u64, data: &data[done..to], is_first, is_last, ..whole };
-            match self.write_step(&handle, part).await {
+            match self.write_step(&handle, part, precondition).await {
                 Ok(_) => done = to,
                 Err(error) if done == 0 => return Err(error),
                 Err(_) => break,
@@ -175,9 +182,15 @@ impl Files {
     }
 
     /// Returns false only for pages that must be merged again.
-    async fn write_step(self: &Arc<Self>, handle: &FileHandle, mut part: WritePart<'_>) -> Result<bool, FsError> {
+    async fn write_step(
+        self: &Arc<Self>,
+        handle: &FileHandle,
+        mut part: WritePart<'_>,
+        precondition: &Precondition,
+    ) -> Result<bool, FsError> {
         let mut grant = MemoryGrant::none(&self.budget);
         loop {
+            precondition.check().await?;
             match self.try_step(handle, part, grant)? {
                 StepResult::Done(sealed) => {
                     self.store_blocks(&handle.file, sealed);

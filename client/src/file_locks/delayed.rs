@@ -11,7 +11,7 @@ use pando_types::limits::LOCKS_PER_FILE_MAX;
 use pando_types::{Errno, ErrorKind, FsError, InodeId};
 use serde::{Deserialize, Serialize};
 
-use super::{LockedFile, Locks};
+use super::{FileLockState, LockedFile, Locks};
 
 /// Other clients may be waiting for the lock, but each failed commit is a line in the log.
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
@@ -29,6 +29,17 @@ struct SavedUnlock {
 
 impl Saved for SavedUnlock {
     const KIND: StateKind = StateKind::DelayedUnlock;
+}
+
+impl FileLockState {
+    /// Whether its program has released all of this lock.
+    pub(super) fn is_unlocking(&self, lock: &Lock) -> bool {
+        self.delayed.iter().any(|DelayedUnlock { range, .. }| {
+            (range.owner, range.flavour) == (lock.owner, lock.flavour)
+                && range.start <= lock.start
+                && lock.end <= range.end
+        })
+    }
 }
 
 impl Locks {

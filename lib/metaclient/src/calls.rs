@@ -25,6 +25,7 @@ use crate::change_record::{ChangeOutcome, ChangeRecord};
 use crate::connection::{ClusterConnection, ROOT_SLOT};
 use crate::copies::Fetched;
 use crate::copies::changes::OwnChange;
+use crate::precondition::Precondition;
 use crate::previous_session::SessionFile;
 use crate::recall_loop::{self, declare, keep_alive};
 use crate::reply::FromReply;
@@ -43,6 +44,8 @@ pub(crate) struct Calls {
     pub(crate) user: Option<User>,
     /// Whether the caller has stopped waiting, so that a held-back change is not sent again.
     pub(crate) is_given_up: Option<Arc<dyn Fn() -> bool + Send + Sync>>,
+    /// Checked in each session in which a change is sent.
+    pub(crate) precondition: Precondition,
     /// Where a change that must not happen twice saves its progress.
     pub(crate) record: Option<Arc<ChangeRecord>>,
     /// Set for a commit that keeps its id until it is answered.
@@ -72,7 +75,16 @@ pub(crate) fn outcome_of(answer: &Result<Response, CallFailure>) -> ChangeOutcom
 impl Calls {
     pub(crate) fn new(connection: Arc<ClusterConnection>, user: Option<User>) -> Calls {
         let hints = ChangeHints::default();
-        Calls { connection, user, is_given_up: None, record: None, commit_terms: None, skips_outages: false, hints }
+        Calls {
+            connection,
+            user,
+            is_given_up: None,
+            precondition: Precondition::NONE,
+            record: None,
+            commit_terms: None,
+            skips_outages: false,
+            hints,
+        }
     }
 
     /// Sends a request to the leader of the slot's shard.
@@ -227,6 +239,7 @@ impl Calls {
                 self.fate(&commit, *deadline).await?;
             }
             let session = self.session(slot, *deadline).await?;
+            self.precondition.check().await?;
             let op = Arc::new(self.begin(&session, deadline).await?);
             let acked = op.acked();
             // The window may have passed a commit that has timed out meanwhile.

@@ -21,6 +21,7 @@ pub mod meta;
 #[doc(hidden)]
 pub mod mount_state;
 mod outages;
+mod precondition;
 mod previous_session;
 mod project_presence;
 mod recall_handler;
@@ -41,6 +42,8 @@ pub use leases::{HeldLeases, Moment};
 pub use meta::Meta;
 pub use pando_rpc::time_scale;
 pub use pando_rpc::{CertificateHolder, CertificateInfo, Local, Pool, Role, Tls, TlsError, TlsFiles, expiry_warning};
+#[doc(hidden)]
+pub use precondition::Precondition;
 pub use recall_handler::{RecallHandler, RecallRegistration};
 pub use reply::{Renamed, Unlinked};
 pub use retry::RetryPolicy;

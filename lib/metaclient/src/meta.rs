@@ -53,6 +53,7 @@ use pando_types::{
 use crate::calls::Calls;
 use crate::connection::ClusterConnection;
 use crate::mount_state::MountState;
+use crate::precondition::Precondition;
 use crate::retry::RetryPolicy;
 use crate::snapshot_inodes::is_snapshot_inode;
 
@@ -91,7 +92,18 @@ impl Meta {
     /// not check file permissions.
     pub fn as_user(&self, user: User) -> Meta {
         let connection = self.calls.connection.clone();
-        Meta { calls: Calls::new(connection, Some(user)) }
+        Meta { calls: Calls { precondition: self.calls.precondition.clone(), ..Calls::new(connection, Some(user)) } }
+    }
+
+    /// The same handle, whose changes fail without effect unless `precondition` holds.
+    #[doc(hidden)]
+    pub fn with_precondition(&self, precondition: Precondition) -> Meta {
+        Meta { calls: Calls { precondition, ..self.calls.clone() } }
+    }
+
+    #[doc(hidden)]
+    pub fn precondition(&self) -> &Precondition {
+        &self.calls.precondition
     }
 
     /// The same handle, whose changes fail with EINTR and without effect if a server holds them

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use pando_types::Errno;
+use pando_types::{Errno, InodeId};
 
 use crate::limits::POLL_INTERVAL;
 
@@ -64,6 +64,10 @@ pub trait ThreadInspector: Send + Sync {
     fn exits_with_failure(&self, thread: ThreadId) -> Option<bool>;
     /// Its number in this process's `/proc`.
     fn id_in_proc(&self, thread: ThreadId) -> Option<u32>;
+    /// The thread's process, and then the ancestors of that process.
+    fn ancestry(&self, thread: ThreadId) -> Option<Vec<ThreadId>>;
+    /// The numbers of the thread's descriptors that refer to a file of the mount.
+    fn descriptors(&self, thread: ThreadId, file: InodeId) -> Option<Vec<i32>>;
 }
 
 /// Answers questions about calling threads, with or without an inspector.
@@ -98,6 +102,14 @@ impl CallingThreads {
 
     pub(crate) fn exits_with_failure(&self, thread: Option<ThreadId>) -> bool {
         thread.and_then(|thread| self.0.as_ref()?.exits_with_failure(thread)) == Some(true)
+    }
+
+    pub(crate) fn ancestry(&self, thread: Option<ThreadId>) -> Option<Vec<ThreadId>> {
+        self.0.as_ref()?.ancestry(thread?)
+    }
+
+    pub(crate) fn descriptors(&self, thread: Option<ThreadId>, file: InodeId) -> Option<Vec<i32>> {
+        self.0.as_ref()?.descriptors(thread?, file)
     }
 
     pub(crate) fn is_in_read(&self, thread: ThreadId) -> bool {

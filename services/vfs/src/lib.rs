@@ -10,6 +10,7 @@
 //! - The crate reads nothing about this host, so the kernel may be that of a virtual machine.
 
 mod aliases;
+mod calling_program;
 mod calling_thread;
 mod config;
 mod directory_names;

@@ -265,6 +265,56 @@ fn paused_mount_does_not_write_under_the_lock_that_it_has_lost() {
     }
 }
 
+/// Pauses the first mount until a program on the second one has taken the lock.
+fn take_over_lock(setup: &SingleServer, call: &str) -> LockProcess {
+    let mut next = LockProcess::open(&setup.mount(1).join("lock"));
+    setup.signal_mount(0, libc::SIGSTOP);
+    next.assert_result(call, "None");
+    setup.signal_mount(0, libc::SIGCONT);
+    next
+}
+
+#[test]
+fn lost_lock_stops_the_changes_of_its_process_and_children_but_not_of_others() {
+    needs::pando();
+    let setup = SingleServer::start_with_short_times(2);
+    let [lock, data, log] = ["lock", "data", "log"].map(|name| setup.mount(0).join(name));
+    for path in [&lock, &data, &log] {
+        std::fs::write(path, "").unwrap();
+    }
+    let [mut former, mut bystander] = [(); 2].map(|()| LockProcess::open(&lock));
+    former.assert_result(&format!("os.dup2(os.open({log:?}, os.O_WRONLY), 2)"), "2");
+    former.assert_result(&format!("os.dup2(os.open({data:?}, os.O_WRONLY), 9)"), "9");
+    former.assert_result("lockf(EX, 0, 1)", "None");
+    let _next = take_over_lock(&setup, "lockf(EX, 0, 1)");
+
+    former.assert_result(&format!("os.unlink({data:?})"), "EIO");
+    former.assert_result("os.write(9, b'late')", "EIO");
+    former.assert_result("os.write(2, b'why\\n')", "4");
+    former.assert_result(&format!("os.system('rm {} 2>/dev/null') != 0", data.display()), "True");
+    bystander.assert_result(&format!("os.truncate({data:?}, 3)"), "None");
+    former.assert_result("f.close()", "None");
+    former.assert_result("os.write(9, b'x')", "1");
+    assert_eq!(std::fs::read(setup.mount(1).join("data")).unwrap(), b"x\0\0");
+    assert_eq!(std::fs::read(setup.mount(1).join("log")).unwrap(), b"why\n");
+}
+
+#[test]
+fn lost_lock_of_an_inherited_descriptor_stops_the_process_that_has_it() {
+    needs::pando();
+    let setup = SingleServer::start_with_short_times(2);
+    let [lock, data] = ["lock", "data"].map(|name| setup.mount(0).join(name));
+    std::fs::write(&lock, "").unwrap();
+    let mut shell = LockProcess::open(&lock);
+    shell.assert_result("os.dup2(f.fileno(), 9) and os.system('flock 9')", "0");
+    let _next = take_over_lock(&setup, "flock(EX)");
+
+    shell.assert_result(&format!("os.mkdir({data:?})"), "EIO");
+    std::fs::write(&data, "of another program").unwrap();
+    shell.assert_result("f.close() or os.close(9)", "None");
+    shell.assert_result(&format!("os.unlink({data:?})"), "None");
+}
+
 /// Increments a counter without sync or close: the unlock alone must make the write visible.
 const COUNT: &str = "
 import fcntl, os, sys

@@ -36,6 +36,10 @@ impl SimFile<'_> {
         Ok(SimFile { machine, inode, handle, reboots: machine.reboots.get() })
     }
 
+    pub fn handle(&self) -> HandleId {
+        self.handle
+    }
+
     async fn call<T, F>(&self, what: &str, request: impl FnOnce(Client, HandleId) -> F) -> Result<T, FsError>
     where
         T: Send + 'static,

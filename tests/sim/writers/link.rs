@@ -8,7 +8,7 @@ use futures::future::BoxFuture;
 use pando_metaserver::Transport;
 use pando_rpc::RpcError;
 use pando_types::request::{FileRequest, Request, RequestMessage, ResponseMessage};
-use pando_types::{Command, FeatureLevel, InodeId};
+use pando_types::{Command, FeatureLevel, InodeId, ShardId};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -24,8 +24,21 @@ pub enum LinkState {
     LosesAnswers,
     /// The same, but only for the changes of one file.
     LosesRepliesFor(InodeId),
+    /// The session is not renewed in this shard.
+    LosesPollsOf(ShardId),
     /// Changes arrive only after the link is up again, in any order.
     DelaysChanges,
+}
+
+impl LinkState {
+    fn delivers(self, request: &Request) -> bool {
+        match (self, request) {
+            (LinkState::Down, _) | (LinkState::LosesPollsOf(_), Request::File(FileRequest::PollNode(_))) => false,
+            (LinkState::LosesPollsOf(shard), Request::File(FileRequest::PollRecalls(poll))) => poll.shard != shard,
+            (LinkState::LosesPollsOf(shard), Request::File(FileRequest::KeepAlive(alive))) => alive.shard != shard,
+            _ => true,
+        }
+    }
 }
 
 pub struct Link {
@@ -99,10 +112,10 @@ impl Transport for Link {
             }
             if self.state() == LinkState::DelaysChanges && change.is_some() {
                 self.deliver_late(address.to_owned(), request.clone(), timeout);
-            } else if self.state() != LinkState::Down {
+            } else if self.state().delivers(&request.request) {
                 let answer = self.transport.call(address, request, timeout).await;
                 let arrives = match self.state() {
-                    LinkState::Up | LinkState::DelaysChanges => true,
+                    LinkState::Up | LinkState::DelaysChanges | LinkState::LosesPollsOf(_) => true,
                     LinkState::Down | LinkState::LosesAnswers => false,
                     LinkState::LosesRepliesFor(file) => {
                         change.is_none_or(|envelope| envelope.command.facts().home.first() != Some(file))

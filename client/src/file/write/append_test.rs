@@ -1,5 +1,7 @@
 //! Several clients append to one file: nothing is overwritten, torn, doubled or out of order.
 
+use pando_metaclient::Precondition;
+
 use super::*;
 
 const APPEND: OpenMode = OpenMode { append: true, ..READ_WRITE };
@@ -21,7 +23,7 @@ async fn open(files: &Arc<Files>, mode: OpenMode) -> HandleId {
 }
 
 async fn append(files: &Arc<Files>, handle: HandleId, data: &[u8]) {
-    assert_eq!(files.write(handle, 7, data, false).await, Ok(data.len()));
+    assert_eq!(files.write(handle, 7, data, false, &Precondition::NONE).await, Ok(data.len()));
 }
 
 /// The header `writer number length:`, followed by `length` bytes.
@@ -140,17 +142,17 @@ async fn positional_write_keeps_its_offset_among_appends() {
         b.fsync(other).await.unwrap();
         // Write before, inside and after the appended bytes.
         append(&a, appending, b"own").await;
-        a.write(positional, 2, b"xx", false).await.unwrap();
+        a.write(positional, 2, b"xx", false, &Precondition::NONE).await.unwrap();
         expected[2..4].fill(b'x');
         expected.extend(b"otherown");
-        a.write(positional, length as u64 + 6, b"yy", false).await.unwrap();
+        a.write(positional, length as u64 + 6, b"yy", false, &Precondition::NONE).await.unwrap();
         expected[length + 6..length + 8].fill(b'y');
         append(&a, appending, b"more").await;
-        a.write(positional, length as u64 + 20, b"zz", false).await.unwrap();
+        a.write(positional, length as u64 + 20, b"zz", false, &Precondition::NONE).await.unwrap();
         expected.extend(b"more\0\0\0\0\0\0\0\0zz");
         append(&a, appending, b"gone").await;
         let size = Some(expected.len() as u64 + 1);
-        a.set_pending(InodeId(1), &AttrChange::default(), size, Some(positional)).await.unwrap();
+        a.set_pending(InodeId(1), &AttrChange::default(), size, Some(positional), &Precondition::NONE).await.unwrap();
         expected.push(b'g');
         append(&a, appending, b"!").await;
         expected.push(b'!');
@@ -171,7 +173,7 @@ async fn append_after_remote_truncation_goes_to_the_new_end() {
         a.fsync(first).await.unwrap();
         let second = open(&b, READ_WRITE).await;
         append(&a, first, b"after").await;
-        b.set_pending(InodeId(1), &AttrChange::default(), Some(3), Some(second)).await.unwrap();
+        b.set_pending(InodeId(1), &AttrChange::default(), Some(3), Some(second), &Precondition::NONE).await.unwrap();
         b.fsync(second).await.unwrap();
         a.fsync(first).await.unwrap();
         assert_eq!(setup.read_elsewhere(1).await, b"111after");
@@ -273,7 +275,7 @@ async fn rewrite(length: usize, applied: bool, emptied_at_once: bool) {
     a.fsync(old).await.unwrap();
     let (first, second) = (open(&a, OpenMode { truncate: true, ..READ_WRITE }).await, open(&b, APPEND).await);
     let head = vec![b'1'; length];
-    a.write(first, 0, &head, false).await.unwrap();
+    a.write(first, 0, &head, false, &Precondition::NONE).await.unwrap();
     setup.server.unanswered.lock().unwrap().push(applied);
     assert!(a.fsync(first).await.is_err());
     append(&b, second, b"other").await;
@@ -283,8 +285,8 @@ async fn rewrite(length: usize, applied: bool, emptied_at_once: bool) {
         let expected = if applied { [&head[..], b"other"].concat() } else { head };
         assert!(setup.read_elsewhere(1).await == expected, "{length} {applied}");
     }
-    a.set_pending(InodeId(1), &AttrChange::default(), Some(0), Some(first)).await.unwrap();
-    a.write(first, 0, b"anew", false).await.unwrap();
+    a.set_pending(InodeId(1), &AttrChange::default(), Some(0), Some(first), &Precondition::NONE).await.unwrap();
+    a.write(first, 0, b"anew", false, &Precondition::NONE).await.unwrap();
     assert_eq!(a.fsync(first).await, Ok(()), "{length} {applied}");
     assert_eq!(setup.read_elsewhere(1).await, b"anew");
 }
@@ -299,7 +301,7 @@ async fn unanswered_truncation_is_resolved_without_other_writers() {
             setup.files.fsync(handle).await.unwrap();
         }
         let none = AttrChange::default();
-        setup.files.set_pending(InodeId(1), &none, Some(50), Some(handle)).await.unwrap();
+        setup.files.set_pending(InodeId(1), &none, Some(50), Some(handle), &Precondition::NONE).await.unwrap();
         setup.write(handle, 70, b"end").await;
         setup.server.unanswered.lock().unwrap().push(applied);
         assert!(setup.files.fsync(handle).await.is_err());
@@ -318,7 +320,7 @@ async fn unanswered_truncation_keeps_later_writes() {
         setup.files.fsync(handle).await.unwrap();
         setup.write(handle, 0, &[b'1'; 40_000]).await;
         let none = AttrChange::default();
-        setup.files.set_pending(InodeId(1), &none, Some(50_000), Some(handle)).await.unwrap();
+        setup.files.set_pending(InodeId(1), &none, Some(50_000), Some(handle), &Precondition::NONE).await.unwrap();
         setup.server.unanswered.lock().unwrap().push(true);
         assert!(setup.files.fsync(handle).await.is_err());
         if again {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use pando_metaclient::Precondition;
 use pando_metaclient::clock::now;
 use pando_types::limits::FILE_BYTES_MAX;
 use pando_types::{Errno, FileRange, FsError};
@@ -34,6 +35,7 @@ impl Files {
         mode: i32,
         offset: u64,
         length: u64,
+        precondition: &Precondition,
     ) -> Result<(), FsError> {
         let handle = self.writable(id)?;
         handle.report_failure()?;
@@ -48,6 +50,7 @@ impl Files {
             self.check_quota(&handle.file, offset, length).await?;
         }
         loop {
+            precondition.check().await?;
             let step = handle.file.with(|state| {
                 if state.is_lost() {
                     return Err(state.last_failure());

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use pando_metaclient::Precondition;
 use pando_metaclient::clock::now;
 use pando_types::command::AttrChange;
 use pando_types::limits::FILE_BYTES_MAX;
@@ -38,6 +39,7 @@ impl Files {
         change: &AttrChange,
         size: Option<u64>,
         handle: Option<HandleId>,
+        precondition: &Precondition,
     ) -> Result<Option<Attr>, FsError> {
         handle.map_or(Ok(()), |id| self.refuse_broken(id))?;
         let handle = handle.and_then(|id| self.handle(id).ok()).filter(|h| h.mode.write);
@@ -51,6 +53,7 @@ impl Files {
             is_damaged = self.has_damage_beyond(&file, size).await?;
         }
         loop {
+            precondition.check().await?;
             // The table stays locked, because a concurrent close would drop the change.
             let set = self.table.with(inode, |file| self.set_open(file, change, size, handle.as_deref(), is_damaged));
             match (set.unwrap_or(Ok(SetResult::SendToServer))?, self.table.find(inode)) {

@@ -242,7 +242,9 @@ impl KernelRequest {
             }
             self.drop_bypassed_pages(args, data.len()).await;
             self.begin_append(args);
-            self.client.write_unordered(handle, args.offset, data, self.kills_privileges(args)).await
+            self.client_for_write(args.inode)
+                .write_unordered(handle, args.offset, data, self.kills_privileges(args))
+                .await
         };
         let mut cancelled = std::pin::pin!(cancelled);
         let written = tokio::select! {

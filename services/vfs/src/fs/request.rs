@@ -5,9 +5,11 @@
 use std::sync::Arc;
 
 use pando_client::Client;
+use pando_types::InodeId;
 use pando_types::caller::User;
 
 use super::Vfs;
+use crate::calling_program::CallingProgram;
 use crate::calling_thread::ThreadId;
 
 /// The fields that the kernel sends with every request.
@@ -44,7 +46,10 @@ impl Vfs {
             Some(squash) => (User::new(squash.uid, squash.gid), squash.uid != 0),
             None => (User::new(uid, gid), false),
         };
-        let client = self.client.as_user(user.clone());
+        let mut client = self.client.as_user(user.clone());
+        if client.locks().has_any_exclusive() {
+            client = client.as_lock_holder(Arc::new(CallingProgram::new(self.threads.clone(), thread)));
+        }
         KernelRequest {
             fs: self.clone(),
             client,
@@ -67,6 +72,13 @@ impl KernelRequest {
     /// Records the flags of the descriptor that a write goes through.
     pub fn with_file_flags(self, flags: i32) -> KernelRequest {
         KernelRequest { is_synchronous: flags & libc::O_DSYNC != 0, ..self }
+    }
+
+    /// The client for a write. A program that has lost a lock can still report its errors.
+    pub(super) fn client_for_write(&self, file: InodeId) -> &Client {
+        let descriptors = || self.fs.threads.descriptors(self.thread, file).unwrap_or_default();
+        let is_exempt = self.client.locks().has_any_doubtful() && descriptors().contains(&libc::STDERR_FILENO);
+        if is_exempt { &self.fs.client } else { &self.client }
     }
 
     /// Whether a change of content clears setuid and setgid.
