@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use pando_tests::needs;
-use pando_tests::pando::{DEADLINE, run};
+use pando_tests::pando::{DEADLINE, run, wait_for};
 use pando_tests::sys;
 
 use crate::sharing::adoption::{metric_sum, requests};
@@ -55,6 +55,13 @@ fn cost(setup: &SingleServer, call: impl Fn(usize)) -> Cost {
 /// The requests that the kernel has sent to a mount.
 fn trips(mount: &Path) -> u64 {
     metric_sum(mount, "pando_operation_seconds_count")
+}
+
+/// Until a new mount has a lease, each use of a path costs requests.
+fn has_lease(mount: &Path, path: &Path) -> bool {
+    let before = requests(mount);
+    fs::metadata(path).unwrap();
+    requests(mount) == before
 }
 
 fn new_directory(setup: &SingleServer) -> PathBuf {
@@ -115,6 +122,7 @@ fn long_listing_takes_two_trips_a_file_and_few_requests() {
     (0..FILES).for_each(|number| drop(File::create(directory.join(number.to_string())).unwrap()));
     setup.add_mount(&[]);
     let mount = setup.mount(1);
+    wait_for("a lease on the directory", DEADLINE, || has_lease(mount, &mount.join("d")).then_some(()));
     let trips_before = trips(mount);
     let requests_before = requests(mount);
 

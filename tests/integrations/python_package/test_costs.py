@@ -16,7 +16,7 @@ import fsspec
 import harness
 import pando
 import pytest
-from harness.waiting import WAIT_SECONDS
+from harness.waiting import WAIT_SECONDS, wait_until
 
 from .support import as_user, content, errnos, in_child, outcome
 
@@ -230,12 +230,23 @@ def test_large_read_holds_its_bytes_once(fs):
     assert in_child(growth) < 320 * MIB
 
 
+def has_lease(file, monitor):
+    """Until a new session has leases, each read costs a request."""
+    before = server_requests(monitor)
+    file.seek(0)
+    file.read(1)
+    return server_requests(monitor) == before
+
+
 def test_reads_of_an_open_file_need_no_requests():
     monitor = f"127.0.0.1:{harness.free_port()}"
     with harness.up("--http", monitor) as up, pando.connect(up.address) as fs:
         # Each read of a small file needs a request while its bytes are still in the log.
         samples = content(1, MIB)
-        (up.mount / "samples").write_bytes(samples)
+        for name in ("probe", "samples"):
+            (up.mount / name).write_bytes(samples)
+        with fs.open("probe", "rb", buffering=0) as probe:
+            wait_until("a lease", lambda: has_lease(probe, monitor))
         with fs.open("samples", "rb", buffering=0) as file:
             before = server_requests(monitor)
             assert b"".join(file.read(1024) for _ in range(1024)) == samples
