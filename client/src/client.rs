@@ -456,9 +456,10 @@ impl Client {
     /// open lives until its last close.
     pub async fn unlink(&self, parent: InodeId, name: &FileName) -> Result<InodeId, FsError> {
         self.begin_change().await?;
-        let unlink_guard = self.shared.files.block_opens(self.namespace.hints().hint(parent, name));
-        self.namespace.hints().forget(parent, name);
-        let unlinked = self.namespace.unlink(parent, name, unlink_guard.inode()).await?;
+        let hint = self.namespace.hints().take(parent, name);
+        let unlink_guard = self.shared.files.block_opens(hint.map(|hint| hint.inode));
+        let unheld = hint.filter(|_| unlink_guard.inode().is_some());
+        let unlinked = self.namespace.unlink(parent, name, unheld).await?;
         drop(unlink_guard);
         self.shared.files.lost_name(unlinked.inode, unlinked.held);
         self.forget_loss_if_gone(unlinked.inode).await;

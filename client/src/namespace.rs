@@ -32,7 +32,7 @@ use pando_types::{Attr, Errno, ErrorKind, FileKind, FileName, FsError, InodeId, 
 
 use crate::file::{Committed, Metadata, OutgoingCommit};
 use delegation::{DelegatedLookup, Delegations, HeldDelegation, LocalOutcome};
-use name_hints::NameHints;
+use name_hints::{NameHint, NameHints};
 use own_changes::OwnChanges;
 
 /// A listing of a delegated directory asks the shard for its page if more attributes are missing.
@@ -327,17 +327,17 @@ impl Namespace {
         &self,
         parent: InodeId,
         name: &FileName,
-        unheld: Option<InodeId>,
+        unheld: Option<NameHint>,
     ) -> Result<Unlinked, FsError> {
         self.count_removal(parent).await;
         let _running = self.changes().of_name(parent, name);
-        if let Some(inode) = unheld
-            && self.unlink_locally(parent, name, inode).await
+        if let Some(closed) = unheld
+            && self.unlink_locally(parent, name, closed).await
         {
-            return Ok(Unlinked { inode, held: false });
+            return Ok(Unlinked { inode: closed.inode, held: false });
         }
         self.deliver_for(&[parent]).await;
-        let unlinked = self.removal().meta.unlink(parent, name, unheld).await;
+        let unlinked = self.removal().meta.unlink(parent, name, unheld.map(|hint| hint.inode)).await;
         if let Ok(unlinked) = &unlinked {
             self.evict(unlinked.inode);
             self.set_entry(parent, name, None);

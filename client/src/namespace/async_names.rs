@@ -16,6 +16,7 @@ use pando_types::{FeatureLevel, FileKind, FileName, InodeId};
 use super::Namespace;
 use super::adoption::REMOVAL_SCORE;
 use super::delegation::{DelegatedLookup, HeldDelegation, LocalOutcome};
+use super::name_hints::NameHint;
 
 impl Namespace {
     pub(crate) fn enable_async_names(&self) {
@@ -71,16 +72,19 @@ impl Namespace {
     }
 
     /// Removes a name of the inode `closed`, which this client does not have open.
-    pub(super) async fn unlink_locally(&self, parent: InodeId, name: &FileName, closed: InodeId) -> bool {
+    pub(super) async fn unlink_locally(&self, parent: InodeId, name: &FileName, closed: NameHint) -> bool {
         let Some((delegation, inode, kind)) = self.local_entry(parent, name) else { return false };
-        inode == closed
-            && kind != FileKind::Directory
-            && self.change_locally(&delegation, inode, || delegation.remove(parent, name, inode)).await
+        if inode != closed.inode || kind == FileKind::Directory {
+            return false;
+        }
+        let version = delegation.attr(inode).map_or(closed.version, |attr| attr.version);
+        let guard = (self.meta.level() >= FeatureLevel::GUARDED_REMOVALS).then_some(version);
+        self.change_locally(&delegation, inode, || delegation.remove(parent, name, inode, guard)).await
     }
 
     pub(super) async fn rmdir_locally(&self, parent: InodeId, name: &FileName) -> bool {
         let Some((delegation, inode, FileKind::Directory)) = self.local_entry(parent, name) else { return false };
-        self.change_locally(&delegation, inode, || delegation.remove(parent, name, inode)).await
+        self.change_locally(&delegation, inode, || delegation.remove(parent, name, inode, None)).await
     }
 
     pub(super) async fn rename_locally(&self, rename: &Rename) -> Option<Renamed> {

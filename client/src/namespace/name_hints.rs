@@ -12,28 +12,36 @@ use ahash::RandomState;
 use pando_types::{Attr, FileKind, FileName, InodeId};
 use parking_lot::{Mutex, MutexGuard};
 
-/// Names per table, at about 140 bytes each: enough for a tree that is listed and then removed.
+/// Names per table, at about 150 bytes each: enough for a tree that is listed and then removed.
 const NAMES_MAX: usize = 32 << 10;
 /// The most components in a logged path.
 const DEPTH_MAX: usize = 64;
 
 type Name = (InodeId, FileName);
-type Target = (InodeId, FileKind);
+
+/// What a name last referred to.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct NameHint {
+    pub(crate) inode: InodeId,
+    kind: FileKind,
+    /// The inode's version is this one or a later one.
+    pub(crate) version: u64,
+}
 
 /// Recently seen names, in a young table and an old table that is dropped as a whole.
 pub(crate) struct NameHints(Mutex<[HintTable; 2]>);
 
 #[derive(Default)]
 struct HintTable {
-    targets: HashMap<Name, Target, RandomState>,
+    targets: HashMap<Name, NameHint, RandomState>,
     /// For each (inode, parent): how many names of `targets` connect them.
     parents: BTreeMap<(InodeId, InodeId), u32>,
 }
 
 impl HintTable {
-    fn remove(&mut self, name: &Name) -> Option<Target> {
+    fn remove(&mut self, name: &Name) -> Option<NameHint> {
         let target = self.targets.remove(name)?;
-        let link = (target.0, name.0);
+        let link = (target.inode, name.0);
         if let Some(count) = self.parents.remove(&link).filter(|count| *count > 1) {
             self.parents.insert(link, count - 1);
         }
@@ -54,7 +62,7 @@ impl NameHints {
         self.0.lock()
     }
 
-    fn insert(&self, name: Name, target: Target) {
+    fn insert(&self, name: Name, target: NameHint) {
         let [young, old] = &mut *self.lock();
         if young.targets.get(&name) == Some(&target) {
             return;
@@ -63,24 +71,29 @@ impl NameHints {
         if young.targets.len() >= NAMES_MAX {
             *old = std::mem::take(young);
         }
-        *young.parents.entry((target.0, name.0)).or_default() += 1;
+        *young.parents.entry((target.inode, name.0)).or_default() += 1;
         young.targets.insert(name, target);
     }
 
-    fn remove(&self, name: &Name) -> Option<Target> {
+    fn remove(&self, name: &Name) -> Option<NameHint> {
         self.lock().iter_mut().find_map(|table| table.remove(name))
     }
 
     /// Records the inode that a name refers to.
     pub(crate) fn record(&self, parent: InodeId, name: &FileName, attr: &Attr) {
-        self.insert((parent, name.clone()), (attr.inode, attr.kind));
+        self.insert((parent, name.clone()), NameHint { inode: attr.inode, kind: attr.kind, version: attr.version });
     }
 
     /// The inode that a name last referred to, unless it was a directory.
     pub(crate) fn hint(&self, parent: InodeId, name: &FileName) -> Option<InodeId> {
         let name = (parent, name.clone());
-        let (inode, kind) = self.lock().iter().find_map(|table| table.targets.get(&name).copied())?;
-        (kind != FileKind::Directory).then_some(inode)
+        let hint = self.lock().iter().find_map(|table| table.targets.get(&name).copied())?;
+        (hint.kind != FileKind::Directory).then_some(hint.inode)
+    }
+
+    /// Removes the hint for a name, and returns it unless it is that of a directory.
+    pub(crate) fn take(&self, parent: InodeId, name: &FileName) -> Option<NameHint> {
+        self.remove(&(parent, name.clone())).filter(|hint| hint.kind != FileKind::Directory)
     }
 
     /// The directory in which an inode last had a name, unless it has been seen in several.
@@ -132,7 +145,7 @@ impl NameHints {
     pub(crate) fn name(&self, inode: InodeId) -> Option<(InodeId, FileName)> {
         let tables = self.lock();
         let mut all = tables.iter().flat_map(|table| &table.targets);
-        all.find(|(_, (found, _))| *found == inode).map(|(name, _)| name.clone())
+        all.find(|(_, hint)| hint.inode == inode).map(|(name, _)| name.clone())
     }
 
     /// The last known path of an inode, possibly partial. Scans all hints, so use it only for

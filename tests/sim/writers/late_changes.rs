@@ -6,9 +6,9 @@
 use std::time::Duration;
 
 use pando_client::OpenMode;
-use pando_types::InodeId;
 use pando_types::command::NewNode;
 use pando_types::project::{ProjectChange, QosPolicy};
+use pando_types::{Errno, InodeId};
 use tokio::time::sleep;
 
 use super::file::{SimFile, WRITE, read_file};
@@ -25,6 +25,7 @@ const SILENCE: Duration = Duration::from_secs(6);
 pub async fn run_deliveries(job: &Job) {
     in_a_delegation(job).await;
     beside_a_delegation(job).await;
+    before_a_rewrite(job).await;
 }
 
 pub async fn run_mappings(job: &Job) {
@@ -92,6 +93,37 @@ async fn beside_a_delegation(job: &Job) {
         file.close().await.unwrap();
         assert_eq!(read_file(&job.observer, inode).await.unwrap(), b"newold");
         sleep(SILENCE).await;
+    }
+}
+
+/// The late change is an unlink that has returned early.
+async fn before_a_rewrite(job: &Job) {
+    let waiting = MachineOptions { outage_timeout: Some(Duration::MAX), ..MachineOptions::default() };
+    let machine = Machine::boot(&job.world, "unlinking", waiting).await;
+    machine.client().enable_async_names();
+    for silence in [SILENCE, 8 * SILENCE] {
+        let directory = job.new_directory(&machine, job.directories[0]).await.unwrap();
+        let mut inodes = Vec::new();
+        for text in ["rewritten", "unused"] {
+            let inode = create(&machine, directory, text, NewNode::File).await.unwrap();
+            let file = SimFile::open(&machine, inode, UNSTAGED).await.unwrap();
+            file.write(0, b"old").await.unwrap();
+            file.close().await.unwrap();
+            inodes.push(inode);
+        }
+        machine.link.set(LinkState::Down);
+        for text in ["rewritten", "unused"] {
+            machine.client().unlink(directory, &name(text)).await.unwrap();
+        }
+        sleep(silence).await;
+        job.machines[1].client().lookup(directory, &name("rewritten")).await.unwrap();
+        write_elsewhere(job, inodes[0], b"newer").await;
+        machine.link.set(LinkState::Up);
+        sleep(4 * SILENCE).await;
+
+        let observer = job.observer.client();
+        assert_eq!(observer.lookup(directory, &name("rewritten")).await.map(|attr| attr.size), Ok(5));
+        assert_eq!(observer.lookup(directory, &name("unused")).await.unwrap_err().errno, Errno::ENOENT);
     }
 }
 

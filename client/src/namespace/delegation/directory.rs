@@ -206,8 +206,17 @@ impl HeldDelegation {
     }
 
     /// Removes a name of this inode locally. A directory must be cached and empty.
-    pub(crate) fn remove(&self, parent: InodeId, name: &FileName, inode: InodeId) -> LocalOutcome<()> {
-        let change = LocalChange::Remove { parent, name: name.clone(), inode };
+    pub(crate) fn remove(
+        &self,
+        parent: InodeId,
+        name: &FileName,
+        inode: InodeId,
+        version: Option<u64>,
+    ) -> LocalOutcome<()> {
+        let change = match version {
+            Some(version) => LocalChange::RemoveGuarded { parent, name: name.clone(), inode, version },
+            None => LocalChange::Remove { parent, name: name.clone(), inode },
+        };
         self.change_name(inode, change, |tree, now| tree.remove(parent, name, inode, now))
     }
 

@@ -72,6 +72,32 @@ fn late_delivery_never_removes_or_replaces_a_file_that_somebody_else_made() {
 }
 
 #[test]
+fn guarded_removal_spares_a_changed_file_only_after_a_revocation() {
+    for (is_revoked, is_changed) in [(false, true), (true, false), (true, true)] {
+        let mut world = World::new();
+        let parent = world.dir(ROOT, "d");
+        let inode = world.file(parent, "a");
+        let version = world.write_inline(inode, b"old").version;
+        world.run(Command::Adopt { directory: parent });
+        if is_revoked {
+            world.lead(Command::Revoke { directory: parent, holder: world.session });
+        }
+        if is_changed {
+            world.write_inline(inode, b"new");
+        }
+
+        let removal = delivered(LocalChange::RemoveGuarded { parent, name: name("a"), inode, version });
+        let reply = deliver(&mut world, parent, vec![removal], true);
+
+        let is_spared = is_revoked && is_changed;
+        let expected = if is_spared { Reply::Refused(Errno::ESTALE) } else { Reply::Done };
+        assert_eq!(reply, Reply::Delivered(vec![expected]));
+        assert_eq!(world.lookup(parent, "a").is_some(), is_spared);
+        world.fsck();
+    }
+}
+
+#[test]
 fn delegation_passes_to_a_new_session_only_after_its_own_has_expired() {
     let mut world = World::new();
     let directory = world.dir(ROOT, "d");

@@ -17,6 +17,7 @@ use crate::keys::delegation::Delegation;
 use crate::keys::inode::{ADOPTED, DELEGATED, Head, IS_FRAGMENT, IS_FRAGMENTED, Inode};
 use crate::keys::reservation::Reservation;
 use crate::kv::View;
+use crate::read;
 use crate::txn::Txn;
 
 /// The holder of an active delegation on a directory of this shard.
@@ -166,7 +167,10 @@ fn parts(changes: &[Delivered], mut paid: Reservation) -> impl Iterator<Item = P
         LocalChange::Commit(commit) | LocalChange::CommitLogged(commit, _) | LocalChange::CommitGuarded(commit, ..) => {
             Some(Part::Commit(commit))
         }
-        LocalChange::SetAttr { .. } | LocalChange::Remove { .. } | LocalChange::Rename { .. } => None,
+        LocalChange::SetAttr { .. }
+        | LocalChange::Remove { .. }
+        | LocalChange::RemoveGuarded { .. }
+        | LocalChange::Rename { .. } => None,
     })
 }
 
@@ -179,7 +183,9 @@ fn is_within(directory: InodeId, delivered: &Delivered) -> bool {
             [create.parent.slot(), inode.slot(), children_slot].iter().all(|other| *other == slot)
         }
         LocalChange::SetAttr { inode, .. } => inode.slot() == slot,
-        LocalChange::Remove { parent, inode, .. } => parent.slot() == slot && inode.slot() == slot,
+        LocalChange::Remove { parent, inode, .. } | LocalChange::RemoveGuarded { parent, inode, .. } => {
+            parent.slot() == slot && inode.slot() == slot
+        }
         LocalChange::Rename { rename, inode } => {
             [rename.parent, rename.new_parent, *inode].iter().all(|other| other.slot() == slot)
         }
@@ -196,7 +202,9 @@ fn is_locked<V: View>(txn: &Txn<'_, V>, delivered: &Delivered) -> bool {
     let is_held = |inode: InodeId| txn.locks().is_inode_locked(inode) || txn.locks().is_position_locked(inode);
     match &delivered.change {
         LocalChange::Create { create, .. } => locked(create.parent, &create.name),
-        LocalChange::Remove { parent, name, inode } => locked(*parent, name) || is_held(*inode),
+        LocalChange::Remove { parent, name, inode } | LocalChange::RemoveGuarded { parent, name, inode, .. } => {
+            locked(*parent, name) || is_held(*inode)
+        }
         LocalChange::Rename { rename: Rename { parent, name, new_parent, new_name, .. }, inode } => {
             locked(*parent, name) || locked(*new_parent, new_name) || is_held(*inode)
         }
@@ -229,18 +237,27 @@ fn execute<V: View>(
                 None => commit::commit_files(txn, files, guards, holder),
             }
         }
-        LocalChange::Remove { parent, name, inode } => match kind_of(txn, *parent, name, *inode)? {
-            // The directory that holds this delivery's delegation must outlive it.
-            FileKind::Directory if load(txn, *inode)?.is_some() => Err(Errno::EBUSY.into()),
-            FileKind::Directory => unlink::rmdir(txn, *parent, name),
-            _ => unlink::unlink(txn, SessionId::LEADER, *parent, name, None).map(|_| Reply::Done),
-        },
+        LocalChange::RemoveGuarded { inode, version, .. } if is_revoked && has_changed(txn, *inode, *version)? => {
+            Err(Errno::ESTALE.into())
+        }
+        LocalChange::Remove { parent, name, inode } | LocalChange::RemoveGuarded { parent, name, inode, .. } => {
+            match kind_of(txn, *parent, name, *inode)? {
+                // The directory that holds this delivery's delegation must outlive it.
+                FileKind::Directory if load(txn, *inode)?.is_some() => Err(Errno::EBUSY.into()),
+                FileKind::Directory => unlink::rmdir(txn, *parent, name),
+                _ => unlink::unlink(txn, SessionId::LEADER, *parent, name, None).map(|_| Reply::Done),
+            }
+        }
         LocalChange::Rename { rename, inode } => match kind_of(txn, rename.parent, &rename.name, *inode)? {
             FileKind::Directory => Err(Errno::EINVAL.into()),
             _ => rename::rename(txn, SessionId::LEADER, &Rename { mode: RenameMode::NoReplace, ..rename.clone() })
                 .map(|_| Reply::Done),
         },
     }
+}
+
+fn has_changed<V: View>(txn: &mut Txn<'_, V>, id: InodeId, version: u64) -> Result<bool, EngineError> {
+    Ok(txn.head(id)?.is_some_and(|head| !read::has_same_content(&head, version)))
 }
 
 /// ENOENT unless the name refers to this inode. After a revocation others may have changed it.

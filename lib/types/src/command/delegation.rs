@@ -54,6 +54,8 @@ pub enum LocalChange {
     CommitLogged(Commit, LoggedObject),
     /// See [`crate::Command::CommitGuarded`]. The guards count once the delegation is revoked.
     CommitGuarded(Commit, Option<LoggedObject>, Vec<Option<WriteGuard>>),
+    /// Like `Remove`. Once the delegation is revoked, a file with another version stays: ESTALE.
+    RemoveGuarded { parent: InodeId, name: FileName, inode: InodeId, version: u64 },
 }
 
 impl LocalChange {
@@ -64,6 +66,7 @@ impl LocalChange {
             LocalChange::Remove { .. } | LocalChange::Rename { .. } => FeatureLevel::ADOPTION,
             LocalChange::CommitLogged(..) => FeatureLevel::LOGGED_SEGMENTS,
             LocalChange::CommitGuarded(..) => FeatureLevel::WRITE_LEASES,
+            LocalChange::RemoveGuarded { .. } => FeatureLevel::GUARDED_REMOVALS,
         }
     }
 
@@ -74,7 +77,7 @@ impl LocalChange {
             | LocalChange::CommitLogged(commit, _)
             | LocalChange::CommitGuarded(commit, ..) => Some(commit),
             LocalChange::Create { .. } | LocalChange::SetAttr { .. } => None,
-            LocalChange::Remove { .. } | LocalChange::Rename { .. } => None,
+            LocalChange::Remove { .. } | LocalChange::RemoveGuarded { .. } | LocalChange::Rename { .. } => None,
         }
     }
 }
