@@ -71,19 +71,26 @@ impl ThreadInspector for ProcInspector {
     }
 
     fn ancestry(&self, thread: ThreadId) -> Option<Vec<ThreadId>> {
-        let process = status_id(thread, "Tgid:")?;
+        let process = status_id(thread, "Tgid:").filter(|process| !is_zombie(*process))?;
         Some(successors(Some(process), |child| status_id(*child, "PPid:")).take(ANCESTORS_MAX).collect())
     }
 
     fn descriptors(&self, thread: ThreadId, file: InodeId) -> Option<Vec<i32>> {
-        let device_number = self.device_number.get()?;
-        let is_file = |number: &i32| {
-            statx(CWD, descriptor_path(thread, *number), AtFlags::STATX_DONT_SYNC, StatxFlags::INO)
-                .is_ok_and(|found| is_status_of(&found, device_number, file))
-        };
-        let numbers = open_descriptors(thread)?;
-        Some(numbers.filter(|number| may_refer(thread, *number, file)).filter(is_file).collect())
+        self.device_number.get()?;
+        Some(open_descriptors(thread)?.filter(|number| self.is_descriptor_of(thread, *number, file)).collect())
     }
+
+    fn is_descriptor_of(&self, thread: ThreadId, descriptor: i32, file: InodeId) -> bool {
+        let Some(device_number) = self.device_number.get() else { return false };
+        may_refer(thread, descriptor, file)
+            && statx(CWD, descriptor_path(thread, descriptor), AtFlags::STATX_DONT_SYNC, StatxFlags::INO)
+                .is_ok_and(|found| is_status_of(&found, device_number, file))
+    }
+}
+
+/// A process whose first thread alone has exited shows the same state, but has more threads.
+fn is_zombie(process: ThreadId) -> bool {
+    read(process, "status").is_some_and(|status| status.contains("\nState:\tZ") && status.contains("\nThreads:\t1\n"))
 }
 
 /// `None` also for 0, which stands for a process that is not visible.

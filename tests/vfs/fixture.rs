@@ -235,6 +235,10 @@ impl ThreadInspector for FakeKernel {
         None
     }
 
+    fn is_descriptor_of(&self, _: ThreadId, _: i32, _: InodeId) -> bool {
+        false
+    }
+
     fn supplementary_groups(&self, _: ThreadId) -> Option<Vec<u32>> {
         None
     }

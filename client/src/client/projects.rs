@@ -115,8 +115,8 @@ impl Client {
         self.shared.files.has_read_limit(inode, bytes).await
     }
 
-    /// The same client, whose changes of names fail with EINTR and without effect if a server holds
-    /// them back and `is_given_up` returns true. A move into another project is then undone.
+    /// The same client, whose changes fail with EINTR and without effect once `is_given_up` returns
+    /// true, unless they are on their way to a server. A move into another project is then undone.
     pub fn until(&self, is_given_up: Arc<dyn Fn() -> bool + Send + Sync>) -> Client {
         self.with_namespace(self.namespace.until(is_given_up))
     }

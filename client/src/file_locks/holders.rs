@@ -93,6 +93,17 @@ impl Locks {
             && (self.has_silent_shard() || !self.exclusive.doubtful(self.meta.session()).is_empty())
     }
 
+    /// The files on which the program has an exclusive lock, or has lost one.
+    #[doc(hidden)]
+    pub fn files_locked_by(&self, program: &dyn LockHolder) -> Vec<InodeId> {
+        let mut inodes = self.exclusive.doubtful(None);
+        inodes.retain(|inode| {
+            let locks = self.files.get(inode).map(|file| file.state.lock().doubtful_locks(None));
+            locks.is_some_and(|locks| locks.iter().any(|lock| program.may_hold(*inode, lock)))
+        });
+        inodes
+    }
+
     /// Fails if the program has lost an exclusive lock, and waits while that is unknown.
     pub(crate) async fn check_holder(self: &Arc<Self>, program: &dyn LockHolder) -> Result<(), FsError> {
         let live = self.meta.session().filter(|_| !self.has_silent_shard());

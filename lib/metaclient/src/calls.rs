@@ -42,9 +42,7 @@ const CLOSE_TIME_MAX: Duration = Duration::from_secs(5);
 pub(crate) struct Calls {
     pub(crate) connection: Arc<ClusterConnection>,
     pub(crate) user: Option<User>,
-    /// Whether the caller has stopped waiting, so that a held-back change is not sent again.
-    pub(crate) is_given_up: Option<Arc<dyn Fn() -> bool + Send + Sync>>,
-    /// Checked in each session in which a change is sent.
+    /// Checked before each attempt that gets a new op id.
     pub(crate) precondition: Precondition,
     /// Where a change that must not happen twice saves its progress.
     pub(crate) record: Option<Arc<ChangeRecord>>,
@@ -78,7 +76,6 @@ impl Calls {
         Calls {
             connection,
             user,
-            is_given_up: None,
             precondition: Precondition::NONE,
             record: None,
             commit_terms: None,
@@ -213,9 +210,6 @@ impl Calls {
                     message.request.change_mut().expect("the message was made of a change").is_retry = false;
                     self.connection.held_back.record(begun, &error.detail);
                     tokio::time::sleep(wait).await;
-                    if self.is_given_up.as_ref().is_some_and(|is_given_up| is_given_up()) {
-                        return Err(FsError::user(Errno::EINTR));
-                    }
                     deadline = self.connection.deadline();
                 }
                 Err(CallFailure::Stale { may_be_applied, error }) => {

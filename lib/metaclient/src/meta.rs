@@ -106,11 +106,11 @@ impl Meta {
         &self.calls.precondition
     }
 
-    /// The same handle, whose changes fail with EINTR and without effect if a server holds them
-    /// back and `is_given_up` returns true.
+    /// The same handle, whose changes fail with EINTR and without effect once `is_given_up`
+    /// returns true. An attempt that is already on its way is not stopped.
     #[doc(hidden)]
     pub fn until(&self, is_given_up: Arc<dyn Fn() -> bool + Send + Sync>) -> Meta {
-        Meta { calls: Calls { is_given_up: Some(is_given_up), ..self.calls.clone() } }
+        self.with_precondition(self.calls.precondition.until(is_given_up))
     }
 
     /// The attributes of a name's inode. ENOENT, ENOTDIR.
@@ -341,7 +341,7 @@ impl Meta {
         let connection = self.connection();
         connection.sessions.is_forbidden()
             || connection.router.check_usable().is_err()
-            || self.calls.is_given_up.as_ref().is_some_and(|is_given_up| is_given_up())
+            || self.calls.precondition.is_given_up()
     }
 
     /// Ends the session of the previous process that used this file, and records this client's

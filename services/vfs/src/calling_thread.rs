@@ -18,7 +18,7 @@ const CHECKS_MAX: u32 = 30_000;
 const PROGRESS_NS: u64 = 50_000;
 
 /// A thread id of the kernel that sends the requests.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct ThreadId(pub u32);
 
 /// The system call in which a thread sleeps.
@@ -64,10 +64,12 @@ pub trait ThreadInspector: Send + Sync {
     fn exits_with_failure(&self, thread: ThreadId) -> Option<bool>;
     /// Its number in this process's `/proc`.
     fn id_in_proc(&self, thread: ThreadId) -> Option<u32>;
-    /// The thread's process, and then the ancestors of that process.
+    /// The thread's process, and then the ancestors of that process. `None` once it has exited.
     fn ancestry(&self, thread: ThreadId) -> Option<Vec<ThreadId>>;
     /// The numbers of the thread's descriptors that refer to a file of the mount.
     fn descriptors(&self, thread: ThreadId, file: InodeId) -> Option<Vec<i32>>;
+    /// Whether this descriptor of the thread refers to a file of the mount.
+    fn is_descriptor_of(&self, thread: ThreadId, descriptor: i32, file: InodeId) -> bool;
 }
 
 /// Answers questions about calling threads, with or without an inspector.
@@ -110,6 +112,11 @@ impl CallingThreads {
 
     pub(crate) fn descriptors(&self, thread: Option<ThreadId>, file: InodeId) -> Option<Vec<i32>> {
         self.0.as_ref()?.descriptors(thread?, file)
+    }
+
+    pub(crate) fn is_standard_error(&self, thread: Option<ThreadId>, file: InodeId) -> bool {
+        let inspected = self.0.as_ref().zip(thread);
+        inspected.is_some_and(|(inspector, thread)| inspector.is_descriptor_of(thread, libc::STDERR_FILENO, file))
     }
 
     pub(crate) fn is_in_read(&self, thread: ThreadId) -> bool {

@@ -23,6 +23,7 @@ use crate::calling_thread::{CallingThreads, ThreadInspector};
 use crate::config::{KernelFeatures, VfsConfig};
 use crate::directory_names::DirectoryNames;
 use crate::executing_files::ExecutingFiles;
+use crate::handle_openers::HandleOpeners;
 use crate::handles::OpenDirectories;
 use crate::inodes::Inodes;
 use crate::interrupts::Interrupts;
@@ -93,7 +94,8 @@ pub struct Vfs {
     /// The append handles. Pages of shared mappings must not be written through them.
     appending: DashSet<HandleId, RandomState>,
     executing_files: ExecutingFiles,
-    ledger: LockLedger,
+    openers: Arc<HandleOpeners>,
+    ledger: Arc<LockLedger>,
     databases: shared_memory::OpenDatabases,
     interrupts: Interrupts,
     abandoned: serve::AbandonedRequests,
@@ -131,7 +133,8 @@ impl Vfs {
             local_copies: config.passthrough.then(LocalCopies::default),
             appending: DashSet::default(),
             executing_files: ExecutingFiles::default(),
-            ledger: LockLedger::new(state),
+            openers: Arc::default(),
+            ledger: Arc::new(LockLedger::new(state)),
             databases: shared_memory::OpenDatabases::default(),
             interrupts: Interrupts::default(),
             abandoned: serve::AbandonedRequests::default(),
@@ -265,6 +268,7 @@ impl Vfs {
     async fn release_handle(&self, handle: u64) {
         self.appending.remove(&HandleId(handle));
         self.executing_files.released(handle);
+        self.openers.released(handle);
         self.pages.close(handle);
         self.local_copies.iter().for_each(|local_copies| local_copies.close(handle));
         self.client.release(HandleId(handle)).await;

@@ -86,6 +86,10 @@ impl RequestEffect {
         }
     }
 
+    pub(crate) fn is_change(self) -> bool {
+        !self.changes().is_empty()
+    }
+
     fn changes(&self) -> &[InodeId] {
         match self {
             RequestEffect::Change(inode) => std::slice::from_ref(inode),

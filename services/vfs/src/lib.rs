@@ -16,6 +16,7 @@ mod config;
 mod directory_names;
 mod executing_files;
 mod fs;
+mod handle_openers;
 mod handles;
 mod inodes;
 mod interrupts;

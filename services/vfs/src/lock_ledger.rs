@@ -85,6 +85,12 @@ impl LockLedger {
         self.0.lock().by_owner.contains_key(&(inode, owner))
     }
 
+    /// The open handles through which an owner may have locks on the file.
+    pub(crate) fn handles(&self, inode: InodeId, owner: u64) -> Vec<u64> {
+        let accounts = self.0.lock();
+        accounts.by_owner.get(&(inode, owner)).into_iter().flat_map(|account| &account.handles).copied().collect()
+    }
+
     /// Forgets a closed handle. Returns the owners that may have locks through it.
     pub(crate) fn close(&self, inode: InodeId, handle: u64) -> Vec<u64> {
         let mut accounts = self.0.lock();

@@ -7,7 +7,7 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use pando_tests::needs;
-use pando_tests::pando::{run, text};
+use pando_tests::pando::{DEADLINE, run, text, wait_for};
 use pando_tests::{spawn, sys};
 
 use crate::TestDir;
@@ -313,6 +313,60 @@ fn lost_lock_of_an_inherited_descriptor_stops_the_process_that_has_it() {
     std::fs::write(&data, "of another program").unwrap();
     shell.assert_result("f.close() or os.close(9)", "None");
     shell.assert_result(&format!("os.unlink({data:?})"), "None");
+}
+
+#[test]
+fn lost_lock_of_a_shell_does_not_stop_the_next_holder_on_its_mount() {
+    needs::pando();
+    let setup = SingleServer::start_with_short_times(2);
+    let [lock, data] = ["lock", "data"].map(|name| setup.mount(0).join(name));
+    std::fs::write(&lock, "").unwrap();
+    let [mut former, mut later] = [(); 2].map(|()| LockProcess::open(&lock));
+    former.assert_result("os.dup2(f.fileno(), 9) and os.system('flock 9')", "0");
+    drop(take_over_lock(&setup, "flock(EX)"));
+
+    former.assert_result(&format!("os.mkdir({data:?})"), "EIO");
+    later.assert_result("os.dup2(f.fileno(), 9) and os.system('flock 9')", "0");
+    later.assert_result(&format!("os.mkdir({data:?})"), "None");
+    former.assert_result(&format!("os.rmdir({data:?})"), "EIO");
+}
+
+#[test]
+fn lost_lock_of_an_exited_process_stops_its_child_but_not_a_program_that_opens_the_file() {
+    needs::pando();
+    let setup = SingleServer::start_with_short_times(2);
+    let [lock, data] = ["lock", "data"].map(|name| setup.mount(0).join(name));
+    std::fs::write(&lock, "").unwrap();
+    let [mut child, mut reader] = [(); 2].map(|()| LockProcess::open(&lock));
+    // The parent stays a zombie, and its child answers from now on.
+    child.assert_result("flock(EX) or os.fork() and os._exit(0)", "0");
+    let _next = take_over_lock(&setup, "flock(EX)");
+
+    child.assert_result(&format!("os.mkdir({data:?})"), "EIO");
+    reader.assert_result(&format!("os.mkdir({data:?})"), "None");
+}
+
+#[test]
+fn killed_holder_keeps_its_lock_until_its_waiting_change_has_ended() {
+    needs::pando();
+    let setup = SingleServer::start(1);
+    let [lock, data] = ["lock", "data"].map(|name| setup.mount(0).join(name));
+    for path in [&lock, &data] {
+        std::fs::write(path, "").unwrap();
+    }
+    let [mut killed, mut next] = [(); 2].map(|()| LockProcess::open(&lock));
+    killed.assert_result(&format!("os.dup2(os.open({data:?}, os.O_RDONLY), 9)"), "9");
+    killed.assert_result("flock(EX)", "None");
+    sys::signal(setup.server_pid(), libc::SIGSTOP).unwrap();
+    killed.send("os.fchmod(9, 0)");
+    let call = format!("/proc/{}/syscall", killed.child.id());
+    let is_waiting = || std::fs::read_to_string(&call).unwrap().starts_with(&format!("{} ", libc::SYS_fchmod));
+    wait_for("the call to wait", DEADLINE, || is_waiting().then_some(()));
+    drop(killed);
+
+    next.assert_result("flock(EX | NB)", "EAGAIN");
+    sys::signal(setup.server_pid(), libc::SIGCONT).unwrap();
+    next.assert_result("flock(EX)", "None");
 }
 
 /// Increments a counter without sync or close: the unlock alone must make the write visible.

@@ -1,6 +1,7 @@
 //! A program loses the lock on one file, which protects the other files of its directory.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use pando_client::{Client, HandleId, LockHolder, OpenMode};
@@ -45,6 +46,7 @@ pub async fn run(job: &Job) {
         for is_lost in [true, false] {
             change_waits_through_a_cut(job, change, is_lost).await;
         }
+        abandoned_change_has_no_effect_after_a_cut(job, change).await;
     }
     changes_fail_until_the_unlock(job).await;
     job.world.split(ShardId(0)).await;
@@ -175,6 +177,33 @@ async fn change_waits_through_a_cut(job: &Job, change: Change, is_lost: bool) {
     } else {
         assert_eq!(changed, Ok(()), "{change:?}");
     }
+    directory.lock.unlock().await;
+    directory.data.close().await.unwrap();
+}
+
+/// The program is killed while its call waits, and so no longer counts as a holder.
+async fn abandoned_change_has_no_effect_after_a_cut(job: &Job, change: Change) {
+    let directory = LockedDirectory::open(job).await;
+    let (parent, data, handle) = (directory.parent, directory.data.inode, directory.data.handle());
+    let machine = &job.machines[0];
+    let is_killed = Arc::new(AtomicBool::new(false));
+    let is_given_up = Arc::new({
+        let is_killed = is_killed.clone();
+        move || is_killed.load(Ordering::Relaxed)
+    });
+    machine.link.set(LinkState::Down);
+    let others = async {
+        sleep(Duration::from_secs(1)).await;
+        is_killed.store(true, Ordering::Relaxed);
+        sleep(BEYOND_A_SESSION).await;
+        directory.write_under_the_lock(&job.machines[1], b"second").await;
+        machine.link.set(LinkState::Up);
+    };
+    let call = machine.call(|client| make_change(client.until(is_given_up), change, parent, data, handle));
+    let (changed, ()) = futures::join!(call, others);
+
+    assert_eq!(changed.map_err(|error| error.errno), Err(Errno::EINTR), "{change:?}");
+    directory.assert_unchanged(job, b"second").await;
     directory.lock.unlock().await;
     directory.data.close().await.unwrap();
 }

@@ -61,7 +61,8 @@ impl KernelRequest {
             self.clear_setgid_for_change(inode).await.map_err(|error| self.stale_if_removed(inode, error))?;
         }
         let handle = args.handle.map(HandleId);
-        let setattr = pin!(self.client.setattr(inode, change, args.size, handle));
+        let client = self.until_abandoned(&self.client);
+        let setattr = pin!(client.setattr(inode, change, args.size, handle));
         let attr = self.with_truncation(inode, args.size, setattr).await;
         if self.fs.caches_directory_names() {
             self.fs.directory_names.invalidate(inode, self.client.next_moment());

@@ -53,7 +53,8 @@ impl KernelRequest {
             self.fs.executing_files.may_truncate(inode).await?;
             self.clear_setgid_for_change(inode).await.map_err(|error| self.stale_if_removed(inode, error))?;
         }
-        let open = pin!(self.client.open_unnoted(inode, mode));
+        let truncating = mode.truncate.then(|| self.until_abandoned(&self.client));
+        let open = pin!(truncating.as_ref().unwrap_or(&self.client).open_unnoted(inode, mode));
         let opened = match self.with_truncation(inode, mode.truncate.then_some(0), open).await {
             // The file was removed and may have been created again. After ESTALE the kernel walks
             // the path again.
@@ -147,6 +148,7 @@ impl KernelRequest {
 
     fn open_reply(&self, opened: &Opened, mode: OpenMode, flags: i32) -> OpenReply {
         let (handle, inode) = (opened.handle, opened.attr.inode);
+        self.fs.openers.opened(handle.0, inode, self.thread);
         if mode.append {
             self.fs.appending.insert(handle);
         }
@@ -308,7 +310,7 @@ impl KernelRequest {
     /// `to` is (inode, handle). `mode` has the flags of fallocate(2).
     pub async fn fallocate(&self, to: (InodeId, u64), mode: i32, offset: u64, length: u64) -> Result<(), FsError> {
         self.clear_setgid_for_change(to.0).await?;
-        self.client.fallocate(HandleId(to.1), mode, offset, length).await?;
+        self.until_abandoned(&self.client).fallocate(HandleId(to.1), mode, offset, length).await?;
         if mode & libc::FALLOC_FL_KEEP_SIZE == 0 {
             self.note_extended(to.0, offset + length);
         }
@@ -346,7 +348,8 @@ impl KernelRequest {
         let source = self.client.handle_attr(HandleId(from.0))?.inode;
         self.refresh(source, from.0, FileRange::between(from.1, from.1.saturating_add(length))).await?;
         self.clear_setgid_for_change(to.0).await?;
-        let copied = self.client.copy_range(HandleId(from.0), from.1, HandleId(to.1), to.2, length).await?;
+        let client = self.until_abandoned(&self.client);
+        let copied = client.copy_range(HandleId(from.0), from.1, HandleId(to.1), to.2, length).await?;
         if copied > 0 {
             if !self.fs.features().direct_io_mmap {
                 // Linux 5.10 does not raise its cached size after a copy, and this handle may also

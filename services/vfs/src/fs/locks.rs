@@ -14,6 +14,8 @@ use pando_types::file_lock::{Flavour, Lock, Owner};
 use pando_types::{Errno, FsError, InodeId, SessionId};
 
 use super::{KernelRequest, Vfs};
+use crate::calling_program::CallingProgram;
+use crate::calling_thread::ThreadId;
 
 /// The kernel reports a last close asynchronously, so another program may ask for the lock before
 /// that. A conflicting lock is therefore checked again after this time: the first value for a lock
@@ -74,6 +76,7 @@ impl KernelRequest {
             }
             return taken;
         }
+        self.fs.abandoned.wait_for_changes_under_lock(args.inode).await;
         let mut account = self.fs.ledger.account(args.inode, args.owner).await;
         self.client.locks().release(args.inode, args.lock()).await?;
         account.unlocked(args.lock());
@@ -168,6 +171,15 @@ impl KernelRequest {
 }
 
 impl Vfs {
+    pub(super) fn calling_program(&self, thread: Option<ThreadId>) -> CallingProgram {
+        CallingProgram::new(self.threads.clone(), self.openers.clone(), self.ledger.clone(), thread)
+    }
+
+    /// The files on which a thread's program has exclusive locks.
+    pub(super) fn files_locked_by(&self, thread: Option<ThreadId>) -> Vec<InodeId> {
+        self.client.locks().files_locked_by(&self.calling_program(thread))
+    }
+
     /// Releases the locks of a process that has closed a descriptor of the file.
     pub async fn release_process_locks(&self, inode: InodeId, owner: u64) {
         if self.ledger.has_account(inode, owner) {
@@ -183,6 +195,7 @@ impl Vfs {
     }
 
     async fn release_locks(&self, inode: InodeId, owner: u64, handle: Option<u64>) {
+        self.abandoned.wait_for_changes_under_lock(inode).await;
         let mut account = self.ledger.account(inode, owner).await;
         for range in account.ranges_of(handle) {
             if let Err(error) = self.client.locks().release(inode, range).await {

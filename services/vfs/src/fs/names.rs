@@ -132,7 +132,7 @@ impl KernelRequest {
             return Ok(());
         }
         self.require(Need::Name(parent, name)).await?;
-        let inode = self.recording_client().unlink(parent, &FileName::new(name)?).await?;
+        let inode = self.until_abandoned(&self.recording_client()).unlink(parent, &FileName::new(name)?).await?;
         self.fs.inodes.note_unlinked(inode);
         self.note_changed([parent, inode]);
         Ok(())
@@ -144,7 +144,7 @@ impl KernelRequest {
         }
         self.require(Need::Name(parent, name)).await?;
         let name = FileName::new(name)?;
-        let removed = self.recording_client().rmdir(parent, &name).await;
+        let removed = self.until_abandoned(&self.recording_client()).rmdir(parent, &name).await;
         self.invalidate_directory_name(parent, &name);
         removed?;
         self.snapshot_names_changed(parent);
@@ -181,7 +181,7 @@ impl KernelRequest {
             _ => return Err(Errno::EINVAL.into()),
         };
         let (since, name, new_name) = (self.client.moment(), FileName::new(from.1)?, FileName::new(to.1)?);
-        let client = self.client_until_abandoned();
+        let client = self.until_abandoned(&self.recording_client());
         let job = if from.0 == to.0 { None } else { self.for_job(&client).await };
         let renamed = job.as_ref().unwrap_or(&client).rename(from.0, &name, to.0, &new_name, mode).await;
         self.invalidate_directory_name(from.0, &name);

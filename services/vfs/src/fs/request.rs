@@ -9,7 +9,6 @@ use pando_types::InodeId;
 use pando_types::caller::User;
 
 use super::Vfs;
-use crate::calling_program::CallingProgram;
 use crate::calling_thread::ThreadId;
 
 /// The fields that the kernel sends with every request.
@@ -48,7 +47,7 @@ impl Vfs {
         };
         let mut client = self.client.as_user(user.clone());
         if client.locks().has_any_exclusive() {
-            client = client.as_lock_holder(Arc::new(CallingProgram::new(self.threads.clone(), thread)));
+            client = client.as_lock_holder(Arc::new(self.calling_program(thread)));
         }
         KernelRequest {
             fs: self.clone(),
@@ -76,8 +75,7 @@ impl KernelRequest {
 
     /// The client for a write. A program that has lost a lock can still report its errors.
     pub(super) fn client_for_write(&self, file: InodeId) -> &Client {
-        let descriptors = || self.fs.threads.descriptors(self.thread, file).unwrap_or_default();
-        let is_exempt = self.client.locks().has_any_doubtful() && descriptors().contains(&libc::STDERR_FILENO);
+        let is_exempt = self.client.locks().has_any_doubtful() && self.fs.threads.is_standard_error(self.thread, file);
         if is_exempt { &self.fs.client } else { &self.client }
     }
 

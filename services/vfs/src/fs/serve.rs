@@ -1,10 +1,12 @@
 //! Runs a request so that a signal can end its caller's wait.
 //!
 //! An abandoned request is answered with EINTR but keeps running, because it may have reached a
-//! server. Not here: when to abandon a request (`interrupts.rs`).
+//! server. It begins no further attempt to replace or remove anything.
+//! Not here: when to abandon a request (`interrupts.rs`).
 //!
 //! Invariants:
-//! - An abandoned request takes effect before later requests on the same inodes.
+//! - An abandoned request takes effect before later requests on the same inodes, and before its
+//!   program's exclusive locks are released.
 //! - Lookups and handles that the kernel never received are released.
 
 use std::pin::Pin;
@@ -27,14 +29,31 @@ use crate::open_reply::OpenReply;
 /// The abandoned requests that are still running.
 #[derive(Default)]
 pub(super) struct AbandonedRequests {
-    effects: DashMap<u64, RequestEffect>,
-    /// The length of `effects`, readable without a lock.
+    running: DashMap<u64, AbandonedRequest>,
+    /// The length of `running`, readable without a lock.
     count: AtomicUsize,
+}
+
+struct AbandonedRequest {
+    effect: RequestEffect,
+    /// For a change: the files on which its program has exclusive locks.
+    locked_files: Vec<InodeId>,
 }
 
 impl AbandonedRequests {
     pub(super) fn blocks(&self, effect: RequestEffect) -> bool {
-        self.count.load(Ordering::Acquire) > 0 && self.effects.iter().any(|other| effect.must_wait_for(*other))
+        self.any(|other| effect.must_wait_for(other.effect))
+    }
+
+    fn any(&self, matches: impl Fn(&AbandonedRequest) -> bool) -> bool {
+        self.count.load(Ordering::Acquire) > 0 && self.running.iter().any(|request| matches(&request))
+    }
+
+    /// Call it before an unlock, or such a change could hit the data of the lock's next holder.
+    pub(super) async fn wait_for_changes_under_lock(&self, file: InodeId) {
+        while self.any(|request| request.locked_files.contains(&file)) {
+            Box::pin(tokio::time::sleep(SIGNAL_POLL_INTERVAL)).await;
+        }
     }
 
     pub(super) async fn wait_turn(&self, effect: RequestEffect) {
@@ -128,12 +147,13 @@ impl Vfs {
         if !has_begun || (effect.can_be_dropped() && self.abandoned.count.load(Ordering::Acquire) >= ABANDONED_MAX) {
             return answer(Err(Errno::EINTR.into()));
         }
-        self.abandoned.effects.insert(header.id, effect);
+        let locked_files = if effect.is_change() { self.files_locked_by(header.thread) } else { Vec::new() };
+        self.abandoned.running.insert(header.id, AbandonedRequest { effect, locked_files });
         self.abandoned.count.fetch_add(1, Ordering::Release);
         answer(Err(Errno::EINTR.into()));
         let (lookup, handle) = work.await.map_or((None, None), |late| (late.lookup(), late.handle()));
         Box::pin(self.clean_up(effect, lookup, handle)).await;
-        self.abandoned.effects.remove(&header.id);
+        self.abandoned.running.remove(&header.id);
         self.abandoned.count.fetch_sub(1, Ordering::Release);
     }
 
@@ -223,13 +243,14 @@ impl Vfs {
 
 impl KernelRequest {
     pub(super) fn is_abandoned(&self) -> bool {
-        self.fs.abandoned.effects.contains_key(&self.id)
+        self.fs.abandoned.running.contains_key(&self.id)
     }
 
-    /// A client that stops asking for a held-back change once this request is abandoned.
-    pub(super) fn client_until_abandoned(&self) -> Client {
+    /// The same client, which gives its change up once this request is abandoned. After a long
+    /// wait, the change could otherwise destroy what others have written since.
+    pub(super) fn until_abandoned(&self, client: &Client) -> Client {
         let (fs, id) = (self.fs.clone(), self.id);
-        self.recording_client().until(Arc::new(move || fs.abandoned.effects.contains_key(&id)))
+        client.until(Arc::new(move || fs.abandoned.running.contains_key(&id)))
     }
 
     /// Runs a query that is safe to drop at any await. A signal can end it with EINTR.

@@ -139,7 +139,7 @@ impl KernelRequest {
             _ => return Err(Errno::EINVAL.into()),
         };
         self.fs.inodes.invalidate_xattrs(inode);
-        let result = self.recording_client().setxattr(inode, &name, value, mode).await;
+        let result = self.until_abandoned(&self.recording_client()).setxattr(inode, &name, value, mode).await;
         self.fs.inodes.invalidate_xattrs(inode);
         self.note_changed([inode]);
         result
@@ -159,7 +159,7 @@ impl KernelRequest {
         // The kernel removes capabilities at an open with `O_TRUNC`. The client first commits the
         // truncation, which may already remove them.
         let existed = name.as_bytes() == CAPABILITY && self.client.getxattr(inode, &name).await.is_ok();
-        let result = self.recording_client().removexattr(inode, &name).await;
+        let result = self.until_abandoned(&self.recording_client()).removexattr(inode, &name).await;
         self.fs.inodes.invalidate_xattrs(inode);
         self.note_changed([inode]);
         match result {
