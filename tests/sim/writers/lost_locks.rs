@@ -109,8 +109,10 @@ impl LockedDirectory<'_> {
 
     /// Makes a change on the first machine, as the lock's holder or as another program.
     async fn change(&self, job: &Job, change: Change, is_holder: bool) -> Result<(), Errno> {
-        let (parent, lock, data, handle) = (self.parent, self.lock.inode, self.data.inode, self.data.handle());
-        let program = Arc::new(Program { locked: is_holder.then_some(lock) });
+        let parent = self.parent;
+        let data = self.data.inode;
+        let handle = self.data.handle();
+        let program = Arc::new(Program { locked: is_holder.then_some(self.lock.inode) });
         let changed =
             job.machines[0].call(|client| make_change(client.as_lock_holder(program), change, parent, data, handle));
         changed.await.map_err(|error| error.errno)
@@ -184,7 +186,9 @@ async fn change_waits_through_a_cut(job: &Job, change: Change, is_lost: bool) {
 /// The program is killed while its call waits, and so no longer counts as a holder.
 async fn abandoned_change_has_no_effect_after_a_cut(job: &Job, change: Change) {
     let directory = LockedDirectory::open(job).await;
-    let (parent, data, handle) = (directory.parent, directory.data.inode, directory.data.handle());
+    let parent = directory.parent;
+    let data = directory.data.inode;
+    let handle = directory.data.handle();
     let machine = &job.machines[0];
     let is_killed = Arc::new(AtomicBool::new(false));
     let is_given_up = Arc::new({
