@@ -8,6 +8,7 @@ use pando_metaclient::Precondition;
 use pando_types::FsError;
 
 use crate::client::Client;
+use crate::file::handle::HandleId;
 use crate::file_locks::LockHolder;
 
 impl Client {
@@ -21,6 +22,13 @@ impl Client {
             Box::pin(async move { locks.check_holder(&*program).await })
         });
         self.with_namespace(self.namespace.with_precondition(precondition))
+    }
+
+    /// Records that a program which had no lock on the handle's file has taken one. So it relies on
+    /// no lost lock, and the handle can write again.
+    #[doc(hidden)]
+    pub fn note_first_lock(&self, handle: HandleId) {
+        self.shared.files.note_first_lock(handle);
     }
 
     pub(super) fn precondition(&self) -> &Precondition {

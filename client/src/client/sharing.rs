@@ -114,7 +114,7 @@ impl Client {
         offset: u64,
         pages: &[u8],
     ) -> Result<Option<UnwantedPages>, FsError> {
-        self.shared.files.write_pages(handle, offset, pages).await
+        self.shared.files.write_pages(handle, offset, pages, self.precondition()).await
     }
 
     /// The pages whose bases take too much memory. Ask after each read of pages and each write.

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use pando_types::{FsError, InodeId, SessionId};
 
 use crate::file::Files;
+use crate::file::handle::HandleId;
 use crate::file::open_file::OpenFile;
 use crate::file::open_files::LockReclaim;
 use crate::file::state::phase::LockFence;
@@ -42,6 +43,14 @@ impl Files {
         self.check_fence(&file).ok();
         if is_released {
             file.with(|state| state.mark_unlocked());
+        }
+    }
+
+    /// See [`crate::Client::note_first_lock`].
+    pub(crate) fn note_first_lock(&self, id: HandleId) {
+        let Ok(handle) = self.handle(id) else { return };
+        if handle.file.query(|state| state.is_fenced(id)) {
+            handle.file.with(|state| state.mark_relocked(id));
         }
     }
 

@@ -176,7 +176,8 @@ impl FileRecord {
     }
 
     fn save_fencing(&mut self, fencing: Option<Fencing>) {
-        if std::mem::replace(&mut self.fencing, fencing) != fencing {
+        if self.fencing != fencing {
+            self.fencing.clone_from(&fencing);
             match fencing {
                 Some(fencing) => self.mount_state.save(&mut self.fencing_record, || SavedFencing(self.inode, fencing)),
                 None => self.fencing_record.remove(),

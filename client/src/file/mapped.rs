@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use pando_metaclient::BootInstant;
+use pando_metaclient::Precondition;
 use pando_types::limits::INLINE_BYTES_MAX;
 use pando_types::request::{CheckUnchanged, LEASED_RANGES_MAX};
 use pando_types::{Extent, FileRange, FsError, RangeSet};
@@ -146,6 +147,7 @@ impl Files {
         id: HandleId,
         offset: u64,
         pages: &[u8],
+        precondition: &Precondition,
     ) -> Result<Option<UnwantedPages>, FsError> {
         let handle = self.handle(id)?;
         let file = handle.file.clone();
@@ -187,7 +189,7 @@ impl Files {
                 ),
                 differs_from_pages: leased.differs_from(pages),
             };
-            if self.write_merged(&handle, start, data, &write).await? {
+            if self.write_merged(&handle, start, data, &write, precondition).await? {
                 break leased;
             }
         };

@@ -36,6 +36,7 @@ use crate::file::read::chunks::ChunkCache;
 use crate::file::read::neighbours::Neighbours;
 use crate::file::read::plan_table::PlanTable;
 use crate::file::state::FileState;
+use crate::file::state::fence::FencedCaller;
 use crate::file::state::page_copies::PageCopies;
 use crate::file::state::phase::AcceptedAppend;
 use crate::memory::budget::Budget;
@@ -170,7 +171,7 @@ impl Files {
             self.prepare_for_writer(&file).await?;
         }
         if mode.truncate {
-            file.query(|state| state.check_no_lost_lock())?;
+            file.query(|state| state.check_no_lost_lock(FencedCaller::after(precondition)))?;
             self.empty(&file, mode.kill_privileges, precondition).await?;
         }
         Ok(self.opened(guard, file, mode))
@@ -380,7 +381,9 @@ impl Files {
         // A copy of an imported file must outlive the original bucket.
         let is_shareable = from.mode.read && !from.file.is_imported.load(Ordering::Acquire);
         // A clone is no commit, so no fence would stop it.
-        let is_unfenced = to.file.query(|state| state.fence().is_none() && state.check_not_fenced(to.id).is_ok());
+        let is_unfenced = to
+            .file
+            .query(|state| state.fence().is_none() && state.check_not_fenced(to.id, FencedCaller::Unknown).is_ok());
         let is_allowed = is_shareable && is_unfenced && to.mode.write && !to.mode.append && to.file.is_clean();
         (is_allowed && source != target && source.slot() == target.slot()).then_some((source, target))
     }

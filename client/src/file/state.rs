@@ -20,7 +20,7 @@ mod content;
 pub(super) mod dirty;
 mod early_close;
 mod failures;
-mod fence;
+pub(super) mod fence;
 mod lease;
 mod lost;
 mod mapped;

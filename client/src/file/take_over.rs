@@ -331,7 +331,7 @@ impl Files {
         let (file, _) = self.table.file(inode, || self.new_file(page.attr.clone(), false));
         file.insert_first_page(&page);
         file.with(|state| state.directory = state.directory.or(directory));
-        if let Some(fencing) = inherited.fencing {
+        if let Some(fencing) = inherited.fencing.clone() {
             file.with(|state| state.inherit_fencing(fencing));
         }
         if inherited.missing.is_none() {

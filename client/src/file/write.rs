@@ -28,6 +28,7 @@ use crate::file::handle::HandleId;
 use crate::file::open_handle::FileHandle;
 use crate::file::state::FileState;
 use crate::file::state::appended::PIECE_BYTES_MIN;
+use crate::file::state::fence::FencedCaller;
 use crate::file::state::phase::AcceptedAppend;
 use crate::file::state::quota::exceeded;
 use crate::file::state::rebase::PageWrite;
@@ -69,11 +70,21 @@ struct WritePart<'a> {
     /// The caller has made sure that no other client has uncommitted changes there.
     is_ordered: bool,
     pages: Option<&'a PageWrite>,
+    caller: FencedCaller,
 }
 
 impl WritePart<'_> {
     fn whole(offset: u64, data: &[u8], kill_privileges: bool) -> WritePart<'_> {
-        WritePart { offset, data, kill_privileges, is_first: true, is_last: true, is_ordered: false, pages: None }
+        WritePart {
+            offset,
+            data,
+            kill_privileges,
+            is_first: true,
+            is_last: true,
+            is_ordered: false,
+            pages: None,
+            caller: FencedCaller::Unknown,
+        }
     }
 }
 
@@ -127,7 +138,8 @@ impl Files {
         kill_privileges: bool,
         precondition: &Precondition,
     ) -> Result<usize, FsError> {
-        let whole = WritePart::whole(offset, data, kill_privileges);
+        let caller = FencedCaller::after(precondition);
+        let whole = WritePart { caller, ..WritePart::whole(offset, data, kill_privileges) };
         self.write_in_steps(id, whole, precondition).await
     }
 
@@ -153,9 +165,10 @@ impl Files {
         offset: u64,
         data: &[u8],
         pages: &PageWrite,
+        precondition: &Precondition,
     ) -> Result<bool, FsError> {
         let part = WritePart { pages: Some(pages), ..WritePart::whole(offset, data, false) };
-        self.write_step(handle, part, &Precondition::NONE).await
+        self.write_step(handle, part, precondition).await
     }
 
     async fn write_in_steps(
@@ -235,7 +248,7 @@ impl Files {
             if state.is_lost() {
                 return Err(state.last_failure());
             }
-            state.check_not_fenced(handle.id)?;
+            state.check_not_fenced(handle.id, part.caller)?;
             if !append && state.continues_refused(handle.id, part.offset) {
                 return Err(exceeded());
             }

@@ -28,6 +28,10 @@ impl Precondition {
         Precondition { check: self.check.clone(), is_given_up: Some(is_given_up) }
     }
 
+    pub fn has_check(&self) -> bool {
+        self.check.is_some()
+    }
+
     pub fn can_fail(&self) -> bool {
         self.check.is_some() || self.is_given_up.is_some()
     }

@@ -59,9 +59,18 @@ impl CallingProgram {
         let descriptors = ancestry.iter().filter_map(|process| self.count_descriptors(*process, file)).max();
         let is_own = |opener: &ThreadId| self.process(*opener).is_some_and(|process| ancestry.contains(&process));
         descriptors.filter(|count| *count > 0).is_some_and(|count| {
-            let openers = self.openers.of_other_handles(file, &self.ledger.handles(file, lock.owner.id));
+            let locking = self.ledger.handles(file, lock.owner.id);
+            let openers = self.openers.of_file(file, |handle| !locking.contains(&handle));
             count > openers.into_iter().filter(is_own).count()
         })
+    }
+
+    /// Whether a holder may have inherited this program's mappings.
+    pub(crate) fn may_be_ancestor_of_holder(&self, file: InodeId, lock: &Lock) -> bool {
+        let Some([process, ..]) = self.ancestry() else { return true };
+        let mut ancestries =
+            self.holders(file, lock).into_iter().filter_map(|holder| self.threads.ancestry(Some(holder)));
+        ancestries.any(|ancestry| ancestry.contains(process))
     }
 
     fn count_descriptors(&self, process: ThreadId, file: InodeId) -> Option<usize> {

@@ -38,6 +38,7 @@ mod attributes;
 mod files;
 mod fresh_reads;
 mod locks;
+mod mapping_programs;
 mod names;
 mod ownership;
 mod pages;

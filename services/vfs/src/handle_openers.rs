@@ -26,9 +26,9 @@ impl HandleOpeners {
         self.0.get(&handle).map(|entry| entry.1)
     }
 
-    /// The opener of each handle of a file, except of `excluded`. It visits all handles.
-    pub(crate) fn of_other_handles(&self, file: InodeId, excluded: &[u64]) -> Vec<ThreadId> {
-        let others = self.0.iter().filter(|entry| entry.0 == file && !excluded.contains(entry.key()));
-        others.map(|entry| entry.1).collect()
+    /// The opener of each selected handle of a file. It visits all handles.
+    pub(crate) fn of_file(&self, file: InodeId, is_selected: impl Fn(u64) -> bool) -> Vec<ThreadId> {
+        let selected = self.0.iter().filter(|entry| entry.0 == file && is_selected(*entry.key()));
+        selected.map(|entry| entry.1).collect()
     }
 }

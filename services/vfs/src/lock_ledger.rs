@@ -104,6 +104,10 @@ impl LockLedger {
 }
 
 impl LockAccount<'_> {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.ranges.locks().is_empty()
+    }
+
     pub(crate) fn is_full(&self) -> bool {
         self.ranges.locks().len() >= LOCKS_PER_FILE_MAX
     }

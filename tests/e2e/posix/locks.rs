@@ -22,7 +22,7 @@ struct LockProcess {
 }
 
 const SCRIPT: &str = "
-import fcntl, errno, os, struct, sys
+import fcntl, errno, mmap, os, struct, sys
 f = open(sys.argv[1], 'r+b')
 EX, SH, UN, NB = fcntl.LOCK_EX, fcntl.LOCK_SH, fcntl.LOCK_UN, fcntl.LOCK_NB
 def flock(how): fcntl.flock(f, how)
@@ -33,6 +33,12 @@ def holder(start, length):
     return None if kind == fcntl.F_UNLCK else (at, size)
 def ofd(start, length):
     fcntl.fcntl(f, 37, struct.pack('hhqqi4x', fcntl.F_WRLCK, 0, start, length, 0))
+def map_file(path):
+    global pages
+    pages = mmap.mmap(os.open(path, os.O_RDWR), 0)
+def store(data):
+    pages[:len(data)] = data
+    pages.flush()
 def open_and_close(): open(sys.argv[1], 'r+b').close()
 for line in sys.stdin:
     try:
@@ -297,6 +303,47 @@ fn lost_lock_stops_the_changes_of_its_process_and_children_but_not_of_others() {
     former.assert_result("os.write(9, b'x')", "1");
     assert_eq!(std::fs::read(setup.mount(1).join("data")).unwrap(), b"x\0\0");
     assert_eq!(std::fs::read(setup.mount(1).join("log")).unwrap(), b"why\n");
+}
+
+#[test]
+fn lost_lock_stops_the_mapped_stores_of_its_process_but_not_of_others() {
+    needs::pando();
+    let setup = SingleServer::start_with_short_times(2);
+    let [lock, data, other] = ["lock", "data", "other"].map(|name| setup.mount(0).join(name));
+    for path in [&lock, &data, &other] {
+        std::fs::write(path, "old").unwrap();
+    }
+    let [mut former, mut bystander] = [(); 2].map(|()| LockProcess::open(&lock));
+    bystander.assert_result(&format!("map_file({other:?})"), "None");
+    former.assert_result(&format!("map_file({data:?}) or flock(EX) or store(b'one')"), "None");
+    let mut next = take_over_lock(&setup, "flock(EX)");
+    next.assert_result(&format!("map_file({:?}) or store(b'two')", setup.mount(1).join("data")), "None");
+    former.assert_result("pages.flush()", "None");
+
+    former.assert_result("store(b'bad')", "EIO");
+    bystander.assert_result("store(b'new')", "None");
+    assert_eq!(std::fs::read(setup.mount(1).join("data")).unwrap(), b"two");
+    assert_eq!(std::fs::read(setup.mount(1).join("other")).unwrap(), b"new");
+}
+
+#[test]
+fn lost_lock_lets_others_empty_the_file_and_lock_it_through_old_descriptors() {
+    needs::pando();
+    let setup = SingleServer::start_with_short_times(2);
+    let lock = setup.mount(0).join("lock");
+    std::fs::write(&lock, "").unwrap();
+    let [mut former, mut waiter] = [(); 2].map(|()| LockProcess::open(&lock));
+    former.assert_result("flock(EX)", "None");
+    drop(take_over_lock(&setup, "flock(EX)"));
+    former.assert_result(&format!("open({lock:?}, 'w')"), "EIO");
+
+    std::fs::write(&lock, "of another program").unwrap();
+    waiter.assert_result("flock(EX) or os.pwrite(f.fileno(), b'1', 0)", "1");
+    waiter.assert_result("flock(UN)", "None");
+    former.assert_result("flock(EX) or os.pwrite(f.fileno(), b'x', 1)", "EIO");
+    former.assert_result("flock(UN) or flock(EX) or os.pwrite(f.fileno(), b'2', 1)", "1");
+    former.assert_result("os.fsync(f)", "None");
+    assert_eq!(std::fs::read(setup.mount(1).join("lock")).unwrap(), b"12 another program");
 }
 
 #[test]

@@ -28,6 +28,7 @@ enum Change {
     Create,
     Rename,
     Unlink,
+    Store,
 }
 
 const CHANGES: [Change; 8] = [
@@ -48,7 +49,11 @@ pub async fn run(job: &Job) {
         }
         abandoned_change_has_no_effect_after_a_cut(job, change).await;
     }
+    for is_lost in [true, false] {
+        change_waits_through_a_cut(job, Change::Store, is_lost).await;
+    }
     changes_fail_until_the_unlock(job).await;
+    other_programs_write_the_locked_file(job).await;
     job.world.split(ShardId(0)).await;
     job.world.wait_until_stable(job.world.nodes().len()).await;
     for is_contended in [false, true] {
@@ -156,6 +161,7 @@ async fn make_change(
         Change::Rename => {
             client.rename(parent, &name("data"), parent, &name("new"), RenameMode::Replace).await.map(drop)
         }
+        Change::Store => client.write_pages(handle, 0, b"first!!").await.map(drop),
         Change::Unlink => client.unlink(parent, &name("data")).await.map(drop),
     }
 }
@@ -163,6 +169,9 @@ async fn make_change(
 /// The call begins while the lock is still held.
 async fn change_waits_through_a_cut(job: &Job, change: Change, is_lost: bool) {
     let directory = LockedDirectory::open(job).await;
+    if matches!(change, Change::Store) {
+        directory.data.read_pages(0, 4096).await.unwrap();
+    }
     let link = &job.machines[0].link;
     link.set(LinkState::Down);
     let others = async {
@@ -231,6 +240,40 @@ async fn changes_fail_until_the_unlock(job: &Job) {
     assert_eq!(directory.change(job, Change::Write, true).await, Err(Errno::EIO));
     directory.lock.unlock().await;
     directory.change(job, Change::Unlink, true).await.unwrap();
+}
+
+/// A new descriptor works at once, and an old one after a new lock, also for a successor.
+async fn other_programs_write_the_locked_file(job: &Job) {
+    let machine = &job.machines[0];
+    let directory = LockedDirectory::open(job).await;
+    let parent = directory.parent;
+    let locked = directory.lock.inode;
+    let waiter = SimFile::open(machine, locked, WRITE).await.unwrap();
+    machine.set_frozen(true);
+    sleep(BEYOND_A_SESSION).await;
+    directory.write_under_the_lock(&job.machines[1], b"second").await;
+    machine.set_frozen(false);
+    sleep(BEYOND_A_SESSION).await;
+    let late = SimFile::open(machine, locked, WRITE).await.unwrap();
+    let change = async |change, file: &SimFile<'_>, is_holder: bool| {
+        let program = Arc::new(Program { locked: is_holder.then_some(locked) });
+        let handle = file.handle();
+        machine.call(|client| make_change(client.as_lock_holder(program), change, parent, locked, handle)).await.is_ok()
+    };
+
+    for kind in [Change::Write, Change::Truncate, Change::Empty, Change::Punch] {
+        assert!(!change(kind, &late, true).await, "{kind:?}");
+        assert!(change(kind, &late, false).await, "{kind:?}");
+    }
+    assert!(!change(Change::Write, &waiter, false).await);
+    assert!(waiter.try_lock().await.unwrap());
+    machine.client().note_first_lock(waiter.handle());
+    machine.crash(Duration::ZERO).await;
+    assert!(change(Change::Write, &waiter, false).await);
+    waiter.sync().await.unwrap();
+    assert_eq!(read_file(&job.observer, locked).await.unwrap(), b"late");
+    waiter.unlock().await;
+    directory.lock.unlock().await;
 }
 
 /// The session lasts in the shard of the data, so only the silence warns of the loss.

@@ -3,11 +3,27 @@
 //! A lock is lost only with its session, and the shard refuses the commands of an ended session.
 //! Invariant: a fence ends only when its changes are committed or dropped.
 
+use pando_metaclient::Precondition;
 use pando_types::{FsError, SessionId};
 
 use crate::file::handle::HandleId;
 use crate::file::state::FileState;
 use crate::file::state::phase::{Fencing, LockFence};
+
+/// What is known of the program that changes a file.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum FencedCaller {
+    Unknown,
+    /// It has lost no exclusive lock.
+    Checked,
+}
+
+impl FencedCaller {
+    /// The caller whose precondition has just held.
+    pub(crate) fn after(precondition: &Precondition) -> FencedCaller {
+        if precondition.has_check() { FencedCaller::Checked } else { FencedCaller::Unknown }
+    }
+}
 
 pub(crate) fn lost_lock() -> FsError {
     FsError::unavailable("the lock on this file was lost with the mount's session; close the file, and lock it again")
@@ -22,7 +38,7 @@ impl FileState {
     /// What a successor cannot learn from the locks that this client still holds.
     pub(crate) fn fencing_to_save(&self) -> Option<Fencing> {
         let may_be_lost = self.fence().is_some() && !self.is_clean();
-        (may_be_lost || self.fencing.last_fenced_handle.is_some()).then_some(self.fencing)
+        (may_be_lost || self.fencing.last_fenced_handle.is_some()).then(|| self.fencing.clone())
     }
 
     pub(crate) fn inherit_fencing(&mut self, fencing: Fencing) {
@@ -70,6 +86,7 @@ impl FileState {
         }
         let Some(fence) = self.fencing.fence.take_if(|fence| Some(fence.session) != live) else { return Ok(()) };
         self.fencing.last_fenced_handle = Some(last_handle);
+        self.fencing.relocked_handles.clear();
         self.fencing.has_lost_lock = fence.is_held;
         if self.is_clean() {
             return Ok(());
@@ -78,11 +95,20 @@ impl FileState {
         Err(lost_lock())
     }
 
-    pub(crate) fn check_not_fenced(&self, handle: HandleId) -> Result<(), FsError> {
-        if Some(handle) <= self.fencing.last_fenced_handle { Err(lost_lock()) } else { self.check_no_lost_lock() }
+    pub(crate) fn is_fenced(&self, handle: HandleId) -> bool {
+        Some(handle) <= self.fencing.last_fenced_handle && !self.fencing.relocked_handles.contains(&handle)
     }
 
-    pub(crate) fn check_no_lost_lock(&self) -> Result<(), FsError> {
-        if self.fencing.has_lost_lock { Err(lost_lock()) } else { Ok(()) }
+    /// Lets a handle write again. Call it when a program that had no lock on the file takes one.
+    pub(crate) fn mark_relocked(&mut self, handle: HandleId) {
+        self.fencing.relocked_handles.insert(handle);
+    }
+
+    pub(crate) fn check_not_fenced(&self, handle: HandleId, caller: FencedCaller) -> Result<(), FsError> {
+        if self.is_fenced(handle) { Err(lost_lock()) } else { self.check_no_lost_lock(caller) }
+    }
+
+    pub(crate) fn check_no_lost_lock(&self, caller: FencedCaller) -> Result<(), FsError> {
+        if self.fencing.has_lost_lock && caller == FencedCaller::Unknown { Err(lost_lock()) } else { Ok(()) }
     }
 }

@@ -1,5 +1,6 @@
 //! The parts of a file's state that say what may happen next. Not here: its bytes.
 
+use std::collections::BTreeSet;
 use std::time::Instant;
 
 use pando_types::{FsError, RangeSet, SessionId};
@@ -53,12 +54,15 @@ pub(super) struct UnfinishedAppend {
     pub(super) until: Option<Instant>,
 }
 
-#[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Fencing {
     pub(super) fence: Option<LockFence>,
     /// The handles up to this one were open under a lock that is lost, and must not write.
     pub(super) last_fenced_handle: Option<HandleId>,
-    /// A program still relies on that lock, and may open the file again. So no handle may write.
+    /// The exceptions: a program has begun to lock the file through them since.
+    pub(super) relocked_handles: BTreeSet<HandleId>,
+    /// A program still relies on that lock, and may open the file again. So only a caller that is
+    /// known to be another program may write.
     pub(super) has_lost_lock: bool,
 }
 

@@ -11,6 +11,7 @@ use pando_types::{Errno, FileRange, FsError};
 use crate::file::Files;
 use crate::file::handle::HandleId;
 use crate::file::state::FileState;
+use crate::file::state::fence::FencedCaller;
 
 /// FALLOC_FL_KEEP_SIZE.
 const KEEP_SIZE: i32 = 0x01;
@@ -55,7 +56,7 @@ impl Files {
                 if state.is_lost() {
                     return Err(state.last_failure());
                 }
-                state.check_not_fenced(id)?;
+                state.check_not_fenced(id, FencedCaller::after(precondition))?;
                 match changed_range(mode, offset, end) {
                     range if self.lacks_lease(state, range) => Ok(AllocationStep::NeedsLease(range)),
                     _ => allocate(state, mode, offset, end),

@@ -16,6 +16,7 @@ use crate::file::handle::HandleId;
 use crate::file::open_file::OpenFile;
 use crate::file::open_handle::FileHandle;
 use crate::file::state::FileState;
+use crate::file::state::fence::FencedCaller;
 
 /// The result of trying to add a change of attributes to an open file.
 enum SetResult {
@@ -52,10 +53,12 @@ impl Files {
             }
             is_damaged = self.has_damage_beyond(&file, size).await?;
         }
+        let caller = FencedCaller::after(precondition);
         loop {
             precondition.check().await?;
             // The table stays locked, because a concurrent close would drop the change.
-            let set = self.table.with(inode, |file| self.set_open(file, change, size, handle.as_deref(), is_damaged));
+            let set_open = |file: &_| self.set_open(file, change, size, handle.as_deref(), is_damaged, caller);
+            let set = self.table.with(inode, set_open);
             match (set.unwrap_or(Ok(SetResult::SendToServer))?, self.table.find(inode)) {
                 (SetResult::Deferred(attr), _) => return Ok(Some(*attr)),
                 (SetResult::AfterCommit, Some(file)) => Box::pin(self.commit(&file)).await?,
@@ -72,9 +75,10 @@ impl Files {
         size: Option<u64>,
         handle: Option<&FileHandle>,
         is_damaged: bool,
+        caller: FencedCaller,
     ) -> Result<SetResult, FsError> {
         if size.is_some() {
-            file.query(|state| state.check_no_lost_lock())?;
+            file.query(|state| state.check_no_lost_lock(caller))?;
         }
         let by_handle = size.is_some() && handle.is_some();
         if file.is_clean() && !by_handle {
@@ -102,7 +106,7 @@ impl Files {
             }
         }
         file.with(|state| {
-            handle.map_or(Ok(()), |handle| state.check_not_fenced(handle.id))?;
+            handle.map_or(Ok(()), |handle| state.check_not_fenced(handle.id, caller))?;
             let now = now();
             if let Some(size) = size {
                 if self.lacks_lease(state, FileRange::ALL) {

@@ -273,15 +273,16 @@ impl KernelRequest {
 
     /// Writes the dirty pages of a mapping.
     async fn write_pages(&self, args: WriteArgs, data: &[u8]) -> Result<u32, FsError> {
+        let client = self.client_for_pages(args);
         let merged = if self.fs.appending.contains(&HandleId(args.handle)) {
             // The kernel has chosen a handle that would put the pages at the end of the file.
             let mode = OpenMode { read: true, write: true, ..OpenMode::default() };
             let opened = self.client.open_unnoted(args.inode, mode).await?;
-            let merged = self.client.write_pages(opened.handle, args.offset, data).await;
+            let merged = client.write_pages(opened.handle, args.offset, data).await;
             self.client.release(opened.handle).await;
             merged
         } else {
-            self.client.write_pages(HandleId(args.handle), args.offset, data).await
+            client.write_pages(HandleId(args.handle), args.offset, data).await
         };
         self.note_changed([args.inode]);
         self.drop_unwanted(Vec::from_iter(merged?));

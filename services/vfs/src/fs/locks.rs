@@ -143,12 +143,16 @@ impl KernelRequest {
         if account.is_full() {
             return Err(Errno::ENOLCK.into());
         }
+        let is_first = account.is_empty();
         let taken = self.client.locks().take_or_queue(args.inode, wanted, waits).await;
         match &taken {
             Ok(Locking::Blocked(blocker)) => return Ok(Some(*blocker)),
             Err(error) if error.errno == Errno::ENOLCK => {}
             // After any other failure the shard may have granted the lock.
             _ => account.locked(args.handle, wanted),
+        }
+        if is_first && taken.is_ok() {
+            self.client.note_first_lock(HandleId(args.handle));
         }
         // A predecessor may have got the lock for this request.
         if taken? == (Locking::Held { anew: true }) || self.is_repeated() {
