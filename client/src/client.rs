@@ -546,6 +546,7 @@ impl Client {
     pub async fn link(&self, inode: InodeId, parent: InodeId, name: &FileName) -> Result<Attr, FsError> {
         self.begin_change().await?;
         snapshots::check_link(name)?;
+        self.meta().recall_for_publishing(inode).await?;
         self.prepare_file(inode).await?;
         let linked = self.namespace.link(inode, parent, name).await;
         let attr = linked.map_err(|error| explain_damage(error, || self.namespace.path(inode).into()))?;

@@ -190,7 +190,13 @@ impl UserClient {
         self.meta.unlink_if(parent.inode, name, Expected::content_of(file)).await.map(drop)
     }
 
-    /// Moves a file, if its new name is as expected. Call [`Self::check_removal`] first.
+    /// Has the mounts commit their changes of a file that has just been looked up.
+    pub async fn prepare_rename(&self, file: &Attr) -> Result<(), FsError> {
+        self.meta.recall_for_publishing(file.inode).await
+    }
+
+    /// Moves a file, if its new name is as expected. Call [`Self::check_removal`] and
+    /// [`Self::prepare_rename`] first.
     pub async fn rename(
         &self,
         (parent, name): (&WritableDirectory, &FileName),

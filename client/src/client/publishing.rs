@@ -31,6 +31,9 @@ impl Client {
         name: &FileName,
         withdraws: bool,
     ) -> Result<(), FsError> {
+        if let Some(inode) = self.namespace.hints().hint(parent, name) {
+            self.meta().recall_for_publishing(inode).await?;
+        }
         let files = &self.shared.files;
         if !files.any_uncommitted() && files.losses.is_empty() {
             return Ok(());

@@ -99,7 +99,7 @@ impl QueuedRequest<'_> {
                 self.recalled.push((session, grant));
                 writers.note_recall(session, Instant::now());
                 table.clients.recall(session, self.inode, need);
-                if need != RecallNeed::Read {
+                if matches!(need, RecallNeed::ReadByWriter | RecallNeed::Write(_)) {
                     table.shared.insert(self.inode, Instant::now());
                 }
                 self.leader.clients.with_queue(session, |queue| queue.wake.notify_one());
@@ -197,9 +197,14 @@ impl Leader {
         let call =
             ShareCall { is_clean, wants_neighbours, wants_read_lease, ..self.begin_call(inode, session, ticket) };
         let granted = match request.intent {
-            FileIntent::Size { is_writer } => self.recall_for_read(call, None, is_writer).await.then(Granted::default),
+            FileIntent::Size { is_writer } => {
+                self.recall_for_read(call, None, need_of_reader(is_writer)).await.then(Granted::default)
+            }
+            FileIntent::Publish => {
+                self.recall_for_read(call, Some(FileRange::ALL), RecallNeed::Publish).await.then(Granted::default)
+            }
             FileIntent::Read { range, is_writer } => {
-                let is_ready = self.recall_for_read(call, Some(range), is_writer).await;
+                let is_ready = self.recall_for_read(call, Some(range), need_of_reader(is_writer)).await;
                 is_ready.then(|| Granted { has_read_lease: self.lease_for_reading(call), ..Granted::default() })
             }
             FileIntent::Open { is_certain } => self.lease_if_free(call, is_certain).await?,
@@ -233,11 +238,10 @@ impl Leader {
 
     /// Has others commit their earlier changes of a range, or else of the size. Returns false if
     /// they have not done so by the deadline.
-    async fn recall_for_read(&self, call: ShareCall, range: Option<FileRange>, is_writer: bool) -> bool {
+    async fn recall_for_read(&self, call: ShareCall, range: Option<FileRange>, need: RecallNeed) -> bool {
         if !self.has_other_writer(call.inode, call.session) {
             return true;
         }
-        let need = if is_writer { RecallNeed::ReadByWriter } else { RecallNeed::Read };
         let mut queued = self.enqueue(call, range.unwrap_or(FileRange::EMPTY), WaiterRole::Reader);
         loop {
             let size = self.file_size(call.inode).filter(|size| range.is_none_or(|range| range.end() > *size));
@@ -264,7 +268,7 @@ impl Leader {
     }
 
     async fn lease_if_free(&self, call: ShareCall, is_certain: bool) -> Result<Option<Granted>, FsError> {
-        if !self.recall_for_read(call, None, true).await {
+        if !self.recall_for_read(call, None, RecallNeed::ReadByWriter).await {
             return Ok(None);
         }
         let is_cached = !is_certain && self.is_cached_by_others(call.inode, call.session);
@@ -462,6 +466,10 @@ impl Leader {
     pub(super) fn end_write_leases(&self, session: SessionId) {
         self.current_writer_table().remove_client(session, Instant::now());
     }
+}
+
+fn need_of_reader(is_writer: bool) -> RecallNeed {
+    if is_writer { RecallNeed::ReadByWriter } else { RecallNeed::Read }
 }
 
 fn grant(

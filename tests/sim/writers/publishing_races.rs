@@ -36,6 +36,9 @@ pub async fn run_all(job: &Job) {
     for is_replaced in [false, true] {
         rename_without_an_answer(job, &plain, is_replaced).await;
     }
+    for is_stored in [true, false] {
+        open_file_is_published_by_another_machine(job, &plain, is_stored).await;
+    }
 
     let options = MachineOptions { async_close: true, ..MachineOptions::default() };
     let hasty = Machine::boot(&job.world, "hasty", options).await;
@@ -149,6 +152,28 @@ async fn close_fails_and_a_copy_of_the_descriptor_saves(job: &Job, machine: &Mac
     file.close().await.unwrap();
     names.publish(&job.observer).await.unwrap();
     names.assert_model_is(job, NEW).await;
+}
+
+/// The writer is replacing the file, so it commits for no reader. Its machine is lost afterwards.
+async fn open_file_is_published_by_another_machine(job: &Job, machine: &Machine, is_stored: bool) {
+    let Save { file, names } = begin_save(job, machine, WRITE).await;
+    let publisher = &job.machines[1];
+    let look_up = async || publisher.client().lookup(names.temporary.parent, &name(names.temporary.name)).await;
+    // It recalls the delegation.
+    look_up().await.unwrap();
+    file.truncate(1).await.unwrap();
+    file.sync().await.unwrap();
+    file.truncate(0).await.unwrap();
+    file.write(0, &vec![NEW; MODEL_BYTES]).await.unwrap();
+    if !is_stored {
+        machine.store_faults.inject(StoreOperation::Put, Fault::Refuse, u32::MAX);
+    }
+    assert_eq!(look_up().await.unwrap().size, 1);
+
+    assert_eq!(names.publish(publisher).await, if is_stored { Ok(()) } else { Err(Errno::EIO) });
+    machine.reboot(false).await;
+    sleep(BEYOND_A_DEADLINE).await;
+    names.assert_model_is(job, if is_stored { NEW } else { OLD }).await;
 }
 
 /// The shard keeps the replaced file for the mount, which has to find that out.

@@ -27,6 +27,16 @@ const UPLOAD_WAIT_MAX: Duration = Duration::from_secs(2);
 /// The claims that are sent at once, well below a connection's limit of requests.
 const CLAIMS_PARALLEL_MAX: usize = 64;
 
+fn must_commit(state: &FileState, need: RecallNeed) -> bool {
+    // After a failure each reader would wait for another one. A rebase is a reader itself.
+    let can_serve_reader = !state.is_failing() && !state.needs_rebase();
+    match need {
+        RecallNeed::Read => can_serve_reader && !state.is_hidden(Instant::now()),
+        RecallNeed::ReadByWriter => can_serve_reader,
+        RecallNeed::Publish | RecallNeed::Write(_) => true,
+    }
+}
+
 impl Files {
     pub(crate) fn answer_recalls(self: &Arc<Self>, recalls: Vec<WriteRecall>) {
         for recall in recalls {
@@ -59,14 +69,13 @@ impl Files {
         let answer = ReturnWrites { is_mapped: file.query(FileState::has_mapped_pages), ..answer };
         let postponed = ReturnWrites { released: FileRange::EMPTY, is_postponed: true, ..answer };
         let RecallNeed::Write(wanted) = recall.need else {
-            let is_due =
-                |state: &FileState| recall.need == RecallNeed::ReadByWriter || !state.is_hidden(Instant::now());
-            // After a failure each reader would wait for another one. A rebase is a reader itself.
-            if file.query(|state| is_due(state) && !state.is_failing() && !state.needs_rebase()) {
+            if file.query(|state| must_commit(state, recall.need)) {
                 if self.commit_waits_for_store(&file).await {
                     return postponed;
                 }
-                self.commit_for_others(&file).await;
+                if !self.commit_for_others(&file).await && recall.need == RecallNeed::Publish {
+                    self.report_before_error(file.inode, true).await;
+                }
             }
             if recall.need == RecallNeed::ReadByWriter {
                 file.with(FileState::mark_shared);

@@ -41,6 +41,7 @@ impl Requester {
             }
             let moved = moved.ok_or_else(ApiError::no_such_key)?;
             let parent = self.check_removal(from.deepest(), &moved).await?;
+            self.caller.prepare_rename(&moved.attr).await?;
             let mut path = self.writable_path(target).await?;
             let Expectation { old, expected } = match self.expectation(&path, target).await {
                 Err(error) if *error.0.code() == S3ErrorCode::NoSuchKey => return Err(precondition_failed()),

@@ -49,7 +49,8 @@ impl Meta {
         let mut store_wait = self.supervisor().waits().begin(Dependency::Store);
         let mut begun = Instant::now();
         while begun.elapsed() < WAIT_MAX {
-            let only_reads = matches!(request.intent, FileIntent::Size { .. } | FileIntent::Read { .. });
+            let only_reads =
+                matches!(request.intent, FileIntent::Size { .. } | FileIntent::Read { .. } | FileIntent::Publish);
             if !only_reads || request.wants_read_lease {
                 self.join(inode).await?;
             }
@@ -74,6 +75,18 @@ impl Meta {
             }
         }
         Err(FsError::unavailable("other clients have kept this file for five minutes"))
+    }
+
+    /// Has other clients commit their changes of a file that has just been looked up, before it
+    /// gets a new name. It costs nothing if nobody else writes the file.
+    pub async fn recall_for_publishing(&self, inode: InodeId) -> Result<(), FsError> {
+        if !self.leases().is_written_elsewhere(inode, self.leases().now()) {
+            return Ok(());
+        }
+        match Box::pin(self.share_file(ShareFile::new(inode, FileIntent::Publish))).await {
+            Err(error) if error.errno != Errno::ENOENT => Err(error),
+            _ => Ok(()),
+        }
     }
 
     fn accept_access(&self, inode: InodeId, access: FileAccess, sent: Moment, recall_count: u64) -> SharedAnswer {

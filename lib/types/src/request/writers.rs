@@ -72,6 +72,8 @@ pub enum FileIntent {
     /// It has uncommitted changes that it made after version `since`, under a lease that this
     /// leader may not know. It gets no right to make more.
     Claim { ranges: Vec<FileRange>, since: u64 },
+    /// It renames or links the file, which must then have all earlier changes or be damaged.
+    Publish,
 }
 
 /// The answer to [`ShareFile`].
@@ -137,6 +139,8 @@ pub enum RecallNeed {
     ReadByWriter,
     /// The holder gives this range up.
     Write(FileRange),
+    /// The holder commits. If that fails, it records the file as damaged before it answers.
+    Publish,
 }
 
 /// Answers a [`WriteRecall`].

@@ -38,12 +38,40 @@ pub(super) struct Holder {
     pub granted_at: Instant,
     /// Nobody else has changed the bytes of its uncommitted changes.
     pub is_uninterrupted: bool,
-    /// The last tickets that it has answered, for readers and for readers that also write.
-    answered: [u64; 2],
+    answered: AnsweredTickets,
     /// The first and the last of the recalls that have had no answer.
     recalled: Option<(Instant, Instant)>,
     /// Its last answer was that it waits for the store.
     is_postponing: bool,
+}
+
+/// The last ticket that a holder has answered, for each need that leaves it its lease.
+#[derive(Default)]
+struct AnsweredTickets {
+    read: u64,
+    read_by_writer: u64,
+    publish: u64,
+}
+
+impl AnsweredTickets {
+    fn contains(&self, need: RecallNeed, ticket: u64) -> bool {
+        match need {
+            RecallNeed::Read => self.read.max(self.read_by_writer).max(self.publish) >= ticket,
+            RecallNeed::ReadByWriter => self.read_by_writer >= ticket,
+            RecallNeed::Publish => self.publish >= ticket,
+            RecallNeed::Write(_) => false,
+        }
+    }
+
+    fn insert(&mut self, need: RecallNeed, ticket: u64) {
+        let last = match need {
+            RecallNeed::Read => &mut self.read,
+            RecallNeed::ReadByWriter => &mut self.read_by_writer,
+            RecallNeed::Publish => &mut self.publish,
+            RecallNeed::Write(_) => return,
+        };
+        *last = ticket.max(*last);
+    }
 }
 
 #[derive(Clone)]
@@ -168,7 +196,7 @@ impl FileWriters {
     ) -> Vec<SessionId> {
         let is_needed = |session: &SessionId| {
             let holder = &self.holders[session];
-            let has_answered = holder.answered[usize::from(need == RecallNeed::ReadByWriter)] >= reader.ticket;
+            let has_answered = holder.answered.contains(need, reader.ticket);
             let is_earlier = holder.first_grant < reader.ticket;
             *session != reader.session && is_earlier && !has_answered && !holder.is_overdue() && is_polling(*session)
         };
@@ -242,7 +270,7 @@ impl FileWriters {
             grant: number,
             granted_at: now,
             is_uninterrupted: false,
-            answered: [0; 2],
+            answered: AnsweredTickets::default(),
             recalled: None,
             is_postponing: false,
         });
@@ -273,12 +301,7 @@ impl FileWriters {
         if answer.is_postponed {
             return;
         }
-        let answered = match answer.recall.need {
-            RecallNeed::Read => &mut holder.answered[..1],
-            RecallNeed::ReadByWriter => &mut holder.answered[..],
-            RecallNeed::Write(_) => &mut [],
-        };
-        answered.iter_mut().for_each(|ticket| *ticket = answer.recall.ticket.max(*ticket));
+        holder.answered.insert(answer.recall.need, answer.recall.ticket);
         if answer.has_failed {
             holder.is_uninterrupted = false;
         }
