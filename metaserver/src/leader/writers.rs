@@ -11,6 +11,7 @@ mod absent_clients;
 mod changes;
 mod file;
 mod history;
+mod late_removals;
 mod shared_files;
 mod table;
 

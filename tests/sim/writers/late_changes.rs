@@ -104,7 +104,7 @@ async fn before_a_rewrite(job: &Job) {
     for silence in [SILENCE, 8 * SILENCE] {
         let directory = job.new_directory(&machine, job.directories[0]).await.unwrap();
         let mut inodes = Vec::new();
-        for text in ["rewritten", "unused"] {
+        for text in ["rewritten", "open", "unused"] {
             let inode = create(&machine, directory, text, NewNode::File).await.unwrap();
             let file = SimFile::open(&machine, inode, UNSTAGED).await.unwrap();
             file.write(0, b"old").await.unwrap();
@@ -112,16 +112,20 @@ async fn before_a_rewrite(job: &Job) {
             inodes.push(inode);
         }
         machine.link.set(LinkState::Down);
-        for text in ["rewritten", "unused"] {
+        for text in ["rewritten", "open", "unused"] {
             machine.client().unlink(directory, &name(text)).await.unwrap();
         }
         sleep(silence).await;
         job.machines[1].client().lookup(directory, &name("rewritten")).await.unwrap();
         write_elsewhere(job, inodes[0], b"newer").await;
+        let open = SimFile::open(&job.machines[1], inodes[1], OpenMode { truncate: true, ..UNSTAGED }).await.unwrap();
+        open.write(0, b"uncommitted").await.unwrap();
         machine.link.set(LinkState::Up);
         sleep(4 * SILENCE).await;
+        open.close().await.unwrap();
 
         let observer = job.observer.client();
+        assert_eq!(observer.lookup(directory, &name("open")).await.map(|attr| attr.size), Ok(11));
         assert_eq!(observer.lookup(directory, &name("rewritten")).await.map(|attr| attr.size), Ok(5));
         assert_eq!(observer.lookup(directory, &name("unused")).await.unwrap_err().errno, Errno::ENOENT);
     }
