@@ -98,6 +98,7 @@ pub enum StateKind {
     PageBase = 34,
     FirstRepeat = 35,
     KernelSize = 36,
+    HandleOpener = 37,
 }
 
 /// The content of the records of one kind.

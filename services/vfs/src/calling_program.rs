@@ -59,8 +59,7 @@ impl CallingProgram {
         let descriptors = ancestry.iter().filter_map(|process| self.count_descriptors(*process, file)).max();
         let is_own = |opener: &ThreadId| self.process(*opener).is_some_and(|process| ancestry.contains(&process));
         descriptors.filter(|count| *count > 0).is_some_and(|count| {
-            let locking = self.ledger.handles(file, lock.owner.id);
-            let openers = self.openers.of_file(file, |handle| !locking.contains(&handle));
+            let openers = self.openers.of_other_handles(file, &self.ledger.handles(file, lock.owner.id));
             count > openers.into_iter().filter(is_own).count()
         })
     }

@@ -134,7 +134,7 @@ impl Vfs {
             local_copies: config.passthrough.then(LocalCopies::default),
             appending: DashSet::default(),
             executing_files: ExecutingFiles::default(),
-            openers: Arc::default(),
+            openers: Arc::new(HandleOpeners::new(state.clone())),
             ledger: Arc::new(LockLedger::new(state)),
             databases: shared_memory::OpenDatabases::default(),
             interrupts: Interrupts::default(),

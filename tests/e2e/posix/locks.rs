@@ -22,7 +22,7 @@ struct LockProcess {
 }
 
 const SCRIPT: &str = "
-import fcntl, errno, mmap, os, struct, sys
+import fcntl, errno, mmap, os, struct, sys, threading
 f = open(sys.argv[1], 'r+b')
 EX, SH, UN, NB = fcntl.LOCK_EX, fcntl.LOCK_SH, fcntl.LOCK_UN, fcntl.LOCK_NB
 def flock(how): fcntl.flock(f, how)
@@ -36,9 +36,12 @@ def ofd(start, length):
 def map_file(path):
     global pages
     pages = mmap.mmap(os.open(path, os.O_RDWR), 0)
-def store(data):
-    pages[:len(data)] = data
-    pages.flush()
+def put(data): pages[:len(data)] = data
+def store(data): put(data) or pages.flush()
+def in_thread(call, *arguments):
+    thread = threading.Thread(target=call, args=arguments)
+    thread.start()
+    thread.join()
 def open_and_close(): open(sys.argv[1], 'r+b').close()
 for line in sys.stdin:
     try:
@@ -314,16 +317,40 @@ fn lost_lock_stops_the_mapped_stores_of_its_process_but_not_of_others() {
         std::fs::write(path, "old").unwrap();
     }
     let [mut former, mut bystander] = [(); 2].map(|()| LockProcess::open(&lock));
-    bystander.assert_result(&format!("map_file({other:?})"), "None");
+    bystander.assert_result(&format!("in_thread(map_file, {other:?}) or store(b'own')"), "None");
     former.assert_result(&format!("map_file({data:?}) or flock(EX) or store(b'one')"), "None");
+    sys::signal(setup.mount_pid(0), libc::SIGKILL).unwrap();
+    bystander.assert_result("store(b'own')", "None");
     let mut next = take_over_lock(&setup, "flock(EX)");
     next.assert_result(&format!("map_file({:?}) or store(b'two')", setup.mount(1).join("data")), "None");
     former.assert_result("pages.flush()", "None");
+    let mut reader = LockProcess::open(&lock);
+    reader.assert_result(&format!("map_file({data:?})"), "None");
 
     former.assert_result("store(b'bad')", "EIO");
     bystander.assert_result("store(b'new')", "None");
     assert_eq!(std::fs::read(setup.mount(1).join("data")).unwrap(), b"two");
     assert_eq!(std::fs::read(setup.mount(1).join("other")).unwrap(), b"new");
+}
+
+#[test]
+fn store_under_a_lost_lock_is_refused_although_its_msync_follows_the_unlock() {
+    needs::pando();
+    for unlock in ["flock(UN)", "f.close()"] {
+        let setup = SingleServer::start_with_short_times(2);
+        let [lock, data] = ["lock", "data"].map(|name| setup.mount(0).join(name));
+        for path in [&lock, &data] {
+            std::fs::write(path, "old").unwrap();
+        }
+        let mut former = LockProcess::open(&lock);
+        former.assert_result(&format!("map_file({data:?}) or flock(EX)"), "None");
+        let mut next = take_over_lock(&setup, "flock(EX)");
+        next.assert_result(&format!("map_file({:?}) or store(b'two')", setup.mount(1).join("data")), "None");
+
+        former.assert_result(&format!("put(b'bad') or {unlock}"), "None");
+        former.assert_result("pages.flush()", "EIO");
+        assert_eq!(std::fs::read(setup.mount(1).join("data")).unwrap(), b"two");
+    }
 }
 
 #[test]

@@ -148,7 +148,7 @@ impl KernelRequest {
 
     fn open_reply(&self, opened: &Opened, mode: OpenMode, flags: i32) -> OpenReply {
         let (handle, inode) = (opened.handle, opened.attr.inode);
-        self.fs.openers.opened(handle.0, inode, self.thread);
+        self.fs.openers.opened(handle.0, inode, mode, self.thread);
         if mode.append {
             self.fs.appending.insert(handle);
         }
@@ -273,7 +273,7 @@ impl KernelRequest {
 
     /// Writes the dirty pages of a mapping.
     async fn write_pages(&self, args: WriteArgs, data: &[u8]) -> Result<u32, FsError> {
-        let client = self.client_for_pages(args);
+        let client = self.client_for_pages(args.inode);
         let merged = if self.fs.appending.contains(&HandleId(args.handle)) {
             // The kernel has chosen a handle that would put the pages at the end of the file.
             let mode = OpenMode { read: true, write: true, ..OpenMode::default() };

@@ -76,7 +76,7 @@ impl KernelRequest {
             }
             return taken;
         }
-        self.fs.abandoned.wait_for_changes_under_lock(args.inode).await;
+        self.fs.settle_changes_under_lock(args.inode).await;
         let mut account = self.fs.ledger.account(args.inode, args.owner).await;
         self.client.locks().release(args.inode, args.lock()).await?;
         account.unlocked(args.lock());
@@ -198,8 +198,14 @@ impl Vfs {
         }
     }
 
-    async fn release_locks(&self, inode: InodeId, owner: u64, handle: Option<u64>) {
+    /// Call it before an unlock, so that no earlier change can hit the data of the next holder.
+    async fn settle_changes_under_lock(&self, inode: InodeId) {
         self.abandoned.wait_for_changes_under_lock(inode).await;
+        self.write_back_under_doubtful_lock(inode).await;
+    }
+
+    async fn release_locks(&self, inode: InodeId, owner: u64, handle: Option<u64>) {
+        self.settle_changes_under_lock(inode).await;
         let mut account = self.ledger.account(inode, owner).await;
         for range in account.ranges_of(handle) {
             if let Err(error) = self.client.locks().release(inode, range).await {

@@ -59,6 +59,7 @@ impl KernelRequest {
         let is_limited = length > page_bytes && self.client.has_read_limit(inode, length).await;
         let _permit =
             is_limited.then(|| self.fs.limited_read_aheads.try_acquire()).transpose().map_err(|_| Errno::ESTALE)?;
+        self.fs.openers.note_page_fault(handle, self.thread, &self.fs.threads);
         // The loop repeats at most twice, because raising the file's size waits for the pages of
         // this request.
         loop {

@@ -72,8 +72,10 @@ impl Vfs {
         for (saved, _) in &mut handles {
             saved.handle.directory = self.inodes.parent(saved.handle.inode);
         }
+        let inherited = Vec::from_iter(handles.iter().map(|(saved, _)| saved.handle));
+        self.openers.inherit(&inherited)?;
         self.start_caching().await?;
-        let changes = self.client.take_over(handles.iter().map(|(saved, _)| saved.handle).collect()).await?;
+        let changes = self.client.take_over(inherited).await?;
         self.repeats.inherit(state, changes)?;
         for (saved, record) in handles {
             let InheritedHandle { id, inode, .. } = saved.handle;
