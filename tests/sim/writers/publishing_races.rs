@@ -39,6 +39,13 @@ pub async fn run_all(job: &Job) {
     for is_stored in [true, false] {
         open_file_is_published_by_another_machine(job, &plain, is_stored).await;
     }
+    let options = MachineOptions { outage_timeout: Some(Duration::MAX), ..MachineOptions::default() };
+    let writer = Machine::boot(&job.world, "patient", options).await;
+    let options = MachineOptions { outage_timeout: Some(Duration::MAX), ..MachineOptions::default() };
+    let publisher = Machine::boot(&job.world, "publisher", options).await;
+    for is_lost in [false, true] {
+        rename_waits_for_the_store_of_another_machine(job, &writer, &publisher, is_lost).await;
+    }
 
     let options = MachineOptions { async_close: true, ..MachineOptions::default() };
     let hasty = Machine::boot(&job.world, "hasty", options).await;
@@ -154,10 +161,9 @@ async fn close_fails_and_a_copy_of_the_descriptor_saves(job: &Job, machine: &Mac
     names.assert_model_is(job, NEW).await;
 }
 
-/// The writer is replacing the file, so it commits for no reader. Its machine is lost afterwards.
-async fn open_file_is_published_by_another_machine(job: &Job, machine: &Machine, is_stored: bool) {
-    let Save { file, names } = begin_save(job, machine, WRITE).await;
-    let publisher = &job.machines[1];
+/// The writer is replacing the file, so it does not commit for the publisher's lookup.
+async fn begin_replacement<'a>(job: &Job, writer: &'a Machine, publisher: &Machine) -> Save<'a> {
+    let Save { file, names } = begin_save(job, writer, WRITE).await;
     let look_up = async || publisher.client().lookup(names.temporary.parent, &name(names.temporary.name)).await;
     // It recalls the delegation.
     look_up().await.unwrap();
@@ -165,11 +171,40 @@ async fn open_file_is_published_by_another_machine(job: &Job, machine: &Machine,
     file.sync().await.unwrap();
     file.truncate(0).await.unwrap();
     file.write(0, &vec![NEW; MODEL_BYTES]).await.unwrap();
+    assert_eq!(look_up().await.unwrap().size, 1);
+    Save { file, names }
+}
+
+/// The outage ends, or the writer's machine is lost in it.
+async fn rename_waits_for_the_store_of_another_machine(
+    job: &Job,
+    writer: &Machine,
+    publisher: &Machine,
+    is_lost: bool,
+) {
+    let Save { file: _file, names } = begin_replacement(job, writer, publisher).await;
+    writer.store_faults.inject(StoreOperation::Put, Fault::Throttle, u32::MAX);
+    let outage = async {
+        sleep(BEYOND_A_DEADLINE).await;
+        if is_lost {
+            writer.reboot(false).await;
+        }
+        writer.store_faults.clear();
+    };
+    let (published, ()) = futures::join!(names.publish(publisher), outage);
+
+    assert_eq!(published, if is_lost { Err(Errno::EIO) } else { Ok(()) });
+    sleep(BEYOND_A_DEADLINE).await;
+    names.assert_model_is(job, if is_lost { OLD } else { NEW }).await;
+}
+
+/// The writer's machine is lost afterwards.
+async fn open_file_is_published_by_another_machine(job: &Job, machine: &Machine, is_stored: bool) {
+    let publisher = &job.machines[1];
+    let Save { file: _file, names } = begin_replacement(job, machine, publisher).await;
     if !is_stored {
         machine.store_faults.inject(StoreOperation::Put, Fault::Refuse, u32::MAX);
     }
-    assert_eq!(look_up().await.unwrap().size, 1);
-
     assert_eq!(names.publish(publisher).await, if is_stored { Ok(()) } else { Err(Errno::EIO) });
     machine.reboot(false).await;
     sleep(BEYOND_A_DEADLINE).await;

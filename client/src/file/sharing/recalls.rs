@@ -70,11 +70,14 @@ impl Files {
         let postponed = ReturnWrites { released: FileRange::EMPTY, is_postponed: true, ..answer };
         let RecallNeed::Write(wanted) = recall.need else {
             if file.query(|state| must_commit(state, recall.need)) {
-                if self.commit_waits_for_store(&file).await {
-                    return postponed;
-                }
-                if !self.commit_for_others(&file).await && recall.need == RecallNeed::Publish {
+                let is_postponed = self.commit_waits_for_store(&file).await;
+                let is_committed = !is_postponed && self.commit_for_others(&file).await;
+                // The rename must also fail if this client dies while it waits for the store.
+                if !is_committed && recall.need == RecallNeed::Publish {
                     self.report_before_error(file.inode, true).await;
+                }
+                if is_postponed {
+                    return postponed;
                 }
             }
             if recall.need == RecallNeed::ReadByWriter {

@@ -139,7 +139,7 @@ pub enum RecallNeed {
     ReadByWriter,
     /// The holder gives this range up.
     Write(FileRange),
-    /// The holder commits. If that fails, it records the file as damaged before it answers.
+    /// The holder commits. If that fails or must wait, it first records the file as damaged.
     Publish,
 }
 
