@@ -74,5 +74,5 @@ pub use small_extents::{RUN_EXTENTS_MIN, SmallRuns, small_runs, small_runs_of};
 pub use snapshot_view::SnapshotView;
 pub use uses::{shared_bytes, uses};
 pub use write_history::{has_recorded_change, is_unchanged_since};
-pub(crate) use write_history::{has_same_content, history_spares, write_history, written_ranges};
+pub(crate) use write_history::{has_same_content, history_spares, write_history, written_ranges, written_ranges_in};
 pub use xattr::{getxattr, listxattr};

@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use pando_types::attr::FIRST_VERSION;
 use pando_types::command::{FileCommit, WriteGuard};
-use pando_types::{Attr, Errno, InodeId, SessionId};
+use pando_types::{Attr, Errno, InodeId, RangeSet, SessionId};
 
 use crate::error::EngineError;
 use crate::keys::write_history::{self, WriteHistory};
@@ -49,9 +49,7 @@ pub(super) fn commit<V: View>(
         } else if file.content.appends() {
             ranges.insert(head.size, attr.size);
         }
-        for (start, end) in ranges.iter() {
-            record(txn, file.inode, WrittenRange { start, end, version: attr.version, session })?;
-        }
+        record(txn, file.inode, &ranges, attr.version, session)?;
         // The ranges from before a gap stay. They are older than any guard that the history serves.
         let current = read::write_history(txn, file.inode)?.filter(|history| history.last == head.version);
         let first = current.map_or(head.version, |history| history.first);
@@ -71,21 +69,33 @@ fn record_append<V: View>(
     let continued = last.filter(|last| last.session == SessionId::LEADER && last.version == versions.start);
     let start = continued.map_or(bytes.start, |last| last.start);
     if start < bytes.end {
-        record(txn, file, WrittenRange { start, end: bytes.end, version: versions.end, session: SessionId::LEADER })?;
+        record(txn, file, &RangeSet::from_iter([(start, bytes.end)]), versions.end, SessionId::LEADER)?;
     }
     Ok(())
 }
 
-fn record<V: View>(txn: &mut Txn<'_, V>, file: InodeId, new: WrittenRange) -> Result<(), EngineError> {
-    for old in read::written_ranges(txn, file, new.start..new.end, usize::MAX)? {
+fn record<V: View>(
+    txn: &mut Txn<'_, V>,
+    file: InodeId,
+    ranges: &RangeSet,
+    version: u64,
+    session: SessionId,
+) -> Result<(), EngineError> {
+    for old in read::written_ranges_in(txn, file, ranges)? {
         txn.delete(old.key(file));
-        for rest in [WrittenRange { end: new.start, ..old }, WrittenRange { start: new.end, ..old }] {
-            if rest.start < rest.end {
+        let mut start = old.start;
+        for (from, to) in ranges.within(old.start, old.end).chain([(old.end, old.end)]) {
+            if start < from {
+                let rest = WrittenRange { start, end: from, ..old };
                 txn.put(rest.key(file), rest.encode());
             }
+            start = to;
         }
     }
-    txn.put(new.key(file), new.encode());
+    for (start, end) in ranges.iter() {
+        let new = WrittenRange { start, end, version, session };
+        txn.put(new.key(file), new.encode());
+    }
     Ok(())
 }
 
