@@ -336,7 +336,7 @@ fn lost_lock_stops_the_mapped_stores_of_its_process_but_not_of_others() {
 #[test]
 fn store_under_a_lost_lock_is_refused_although_its_msync_follows_the_unlock() {
     needs::pando();
-    for unlock in ["flock(UN)", "f.close()"] {
+    for unlock in ["flock(UN)", "f.close()", "flock(EX)"] {
         let setup = SingleServer::start_with_short_times(2);
         let [lock, data] = ["lock", "data"].map(|name| setup.mount(0).join(name));
         for path in [&lock, &data] {
@@ -346,6 +346,7 @@ fn store_under_a_lost_lock_is_refused_although_its_msync_follows_the_unlock() {
         former.assert_result(&format!("map_file({data:?}) or flock(EX)"), "None");
         let mut next = take_over_lock(&setup, "flock(EX)");
         next.assert_result(&format!("map_file({:?}) or store(b'two')", setup.mount(1).join("data")), "None");
+        next.assert_result("flock(UN)", "None");
 
         former.assert_result(&format!("put(b'bad') or {unlock}"), "None");
         former.assert_result("pages.flush()", "EIO");

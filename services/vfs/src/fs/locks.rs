@@ -69,6 +69,10 @@ impl KernelRequest {
         if args.kind != libc::F_UNLCK {
             // A handle that a crash has broken would lose the lock at once.
             self.client.handle_attr(HandleId(args.handle))?;
+            // A second lock of the same owner ends the refusal of its changes, as an unlock does.
+            if self.fs.ledger.has_account(args.inode, args.owner) {
+                self.fs.write_back_under_doubtful_lock(args.inode).await;
+            }
             let taken = self.take_for_program(args, wait).await;
             // An interrupted caller may have closed the file before the lock was granted.
             if self.client.handle_attr(HandleId(args.handle)).is_err() {
