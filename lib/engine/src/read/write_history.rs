@@ -81,7 +81,7 @@ pub(crate) fn written_ranges(
 /// The written ranges that overlap any of `wanted`, in order and not clipped.
 ///
 /// A search steps over all deleted records up to the next live one, and a truncation leaves many.
-/// So no keys are searched twice, and none within the range of a truncation, which has the last key.
+/// So no keys are searched twice, and none in the range of a truncation, which has the last key.
 pub(crate) fn written_ranges_in(
     view: &impl View,
     file: InodeId,

@@ -4,10 +4,10 @@
 
 use futures::future::join_all;
 use pando_engine::{Kv, read};
-use pando_types::command::delegation::{Delivery, LocalChange};
+use pando_types::command::delegation::LocalChange;
 use pando_types::holdings::SlotMask;
 use pando_types::request::RecallNeed;
-use pando_types::{FileRange, FsError, InodeId, SessionId};
+use pando_types::{Command, FileRange, FsError, InodeId, SessionId};
 
 use super::QueuedRequest;
 use super::file::WaiterRole;
@@ -21,9 +21,10 @@ impl Leader {
     /// the result until the delivery is applied: no lease on the other files is granted meanwhile.
     pub(crate) async fn guard_late_removals(
         &self,
-        delivery: &mut Delivery,
+        command: &mut Command,
         session: SessionId,
     ) -> Result<Vec<QueuedRequest<'_>>, FsError> {
+        let Command::Deliver(delivery) = command else { return Ok(Vec::new()) };
         let removes = delivery.changes.iter().any(|sent| matches!(sent.change, LocalChange::RemoveGuarded { .. }));
         if !removes || read::is_delegated_to(&self.replica.kv.view(), delivery.directory, session) {
             return Ok(Vec::new());
