@@ -15,6 +15,7 @@ SOURCE = re.compile(r"dev|.*\.(rs|py|sh|toml|service|expected)")
 TEST_FILE = re.compile(r"^(tests|benches)/|/tests/|_test\.rs$")
 TEST_MODULE = re.compile(r"^#\[cfg\(test\)\]\n(?:#.*\n)*mod \w+ \{", re.MULTILINE)
 TEST_FUNCTION = re.compile(r"#\[(?:tokio::)?test\b.*\n(?:\s*#.*\n)*\s*(?:async )?fn (\w+)")
+PYTHON_TEST = re.compile(r"^def (test_\w+)", re.M)
 
 
 @dataclass(frozen=True)
@@ -29,7 +30,8 @@ class Sources:
 
     @cached_property
     def tests(self) -> set[str]:
-        return set(TEST_FUNCTION.findall("\n".join(self.texts.values())))
+        code = "\n".join(self.texts.values())
+        return {*TEST_FUNCTION.findall(code), *PYTHON_TEST.findall(code)}
 
     @cached_property
     def product(self) -> str:

@@ -10,7 +10,7 @@ use pando_types::limits::ANCESTORS_PER_RENAME_MAX;
 use pando_types::{Errno, ErrorKind, FileKind, FileName, FsError, InodeId};
 
 use super::Client;
-use crate::file::Metadata;
+use crate::file::{Metadata, UnwantedPages};
 
 /// Adds the reason if a shard has refused a rename or a link because of a damaged file.
 pub(super) fn explain_damage(error: FsError, source: impl FnOnce() -> PathBuf) -> FsError {
@@ -50,6 +50,37 @@ impl Client {
             Box::pin(files.refuse_lost(inode)).await?;
         }
         Ok(())
+    }
+
+    /// The pages of a file that a program can change. The kernel must write them back before a
+    /// `link`, which commits only the bytes that this client has.
+    pub fn mapped_pages_of(&self, inode: InodeId) -> Option<UnwantedPages> {
+        self.shared.files.mapped_pages_of(inode)
+    }
+
+    /// The same for a `rename`: those of the file with this name, or of all files below it.
+    pub async fn mapped_pages_at(&self, parent: InodeId, name: &FileName) -> Result<Vec<UnwantedPages>, FsError> {
+        if let Some(inode) = self.namespace.hints().hint(parent, name) {
+            return Ok(Vec::from_iter(self.mapped_pages_of(inode)));
+        }
+        let mapped = self.mapped_pages();
+        if mapped.is_empty() {
+            return Ok(mapped);
+        }
+        let top = self.namespace.lookup(parent, name).await?.inode;
+        let may_be_below = self.namespace.hints().may_be_below(top, self.meta().root());
+        let mut found = Vec::new();
+        for pages in mapped.into_iter().filter(|pages| may_be_below(pages.inode())) {
+            // Hints are forgotten, and a mapped dataset should not lose its cache with each rename.
+            let is_below = match pages.directory() {
+                Some(directory) if pages.inode() != top => self.is_within(directory, top).await?,
+                _ => true,
+            };
+            if is_below {
+                found.push(pages);
+            }
+        }
+        Ok(found)
     }
 
     pub(super) async fn prepare_file(&self, inode: InodeId) -> Result<(), FsError> {

@@ -129,6 +129,30 @@ def test_mapped_file_is_complete_once_its_writer_has_unmapped_it(nodes):
         assert (nodes[1] / f"array-{number}").read_bytes() == b"x" * 100_000
 
 
+@pytest.mark.parametrize(
+    ("publish", "source", "target", "published"),
+    [
+        (os.rename, "step/array", "array", "array"),
+        (os.link, "step/array", "array", "array"),
+        (os.rename, "step", "done", "done/array"),
+    ],
+)
+def test_published_file_has_the_stores_into_its_mapping(nodes, publish, source, target, published):
+    (nodes[0] / "step").mkdir()
+    with ExitStack() as stack:
+        arrays = []
+        for name in ("step/array", "other"):
+            with (nodes[0] / name).open("w+b") as file:
+                file.truncate(100_000)
+                arrays.append(stack.enter_context(mmap.mmap(file.fileno(), 0)))
+            arrays[-1][:] = b"x" * 100_000
+        publish(nodes[0] / source, nodes[0] / target)
+        assert (nodes[1] / published).read_bytes() == b"x" * 100_000
+        assert (nodes[1] / "other").read_bytes() == bytes(100_000)
+        arrays[0][:] = b"y" * 100_000
+    assert (nodes[1] / published).read_bytes() == b"y" * 100_000
+
+
 def test_ranks_write_the_columns_of_a_table_again_and_again(nodes):
     def write_columns_and_header(rank, directory, barrier):
         for run in range(3):

@@ -32,6 +32,11 @@ impl UnwantedPages {
         self.file.inode
     }
 
+    /// The directory in which the file was opened, if it is known.
+    pub(crate) fn directory(&self) -> Option<InodeId> {
+        self.file.query(|state| state.directory)
+    }
+
     /// `None` for the whole file.
     pub fn range(&self) -> Option<FileRange> {
         match &self.pages {
@@ -69,7 +74,16 @@ impl Files {
 
     /// See [`crate::Client::mapped_pages`].
     pub(crate) fn mapped_pages(&self) -> Vec<UnwantedPages> {
-        let files = self.table.all().into_iter().filter(|file| file.query(FileState::has_mapped_pages));
-        files.map(|file| UnwantedPages { pages: Unwanted::Before(file.query(FileState::version)), file }).collect()
+        self.table.all().into_iter().filter_map(all_mapped_pages).collect()
     }
+
+    /// See [`crate::Client::mapped_pages_of`].
+    pub(crate) fn mapped_pages_of(&self, inode: InodeId) -> Option<UnwantedPages> {
+        all_mapped_pages(self.table.find(inode)?)
+    }
+}
+
+fn all_mapped_pages(file: Arc<OpenFile>) -> Option<UnwantedPages> {
+    let version = file.query(|state| state.has_mapped_pages().then(|| state.version()))?;
+    Some(UnwantedPages { file, pages: Unwanted::Before(version) })
 }

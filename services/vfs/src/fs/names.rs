@@ -181,6 +181,10 @@ impl KernelRequest {
             _ => return Err(Errno::EINVAL.into()),
         };
         let (since, name, new_name) = (self.client.moment(), FileName::new(from.1)?, FileName::new(to.1)?);
+        self.write_back_mappings_at(from.0, &name).await?;
+        if mode == RenameMode::Exchange {
+            self.write_back_mappings_at(to.0, &new_name).await?;
+        }
         let client = self.until_abandoned(&self.recording_client());
         let job = if from.0 == to.0 { None } else { self.for_job(&client).await };
         let renamed = job.as_ref().unwrap_or(&client).rename(from.0, &name, to.0, &new_name, mode).await;
@@ -197,12 +201,20 @@ impl KernelRequest {
         Ok(())
     }
 
+    /// A file that is published must have the stores into its mappings, also without an `msync`.
+    async fn write_back_mappings_at(&self, parent: InodeId, name: &FileName) -> Result<(), FsError> {
+        let mapped = Box::pin(self.client.mapped_pages_at(parent, name)).await?;
+        self.fs.kernel_cache.drop_unwanted(mapped).await;
+        Ok(())
+    }
+
     pub async fn link(&self, inode: InodeId, parent: InodeId, name: &[u8]) -> Result<EntryReply, FsError> {
         if let Some(entry) = self.entry_made_earlier(parent, name).await? {
             return Ok(entry);
         }
         self.require(Need::Access(parent, CHANGE_NAMES)).await?;
         let (since, name) = (self.client.moment(), FileName::new(name)?);
+        self.fs.kernel_cache.drop_unwanted(Vec::from_iter(self.client.mapped_pages_of(inode))).await;
         let attr = self.recording_client().link(inode, parent, &name).await?;
         self.prepare_size(&attr, since).await;
         self.note_changed([parent, inode]);
