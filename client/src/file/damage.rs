@@ -104,10 +104,10 @@ impl Files {
     async fn report_unsaved_byte(&self, file: &OpenFile) -> Result<(), FsError> {
         for _ in 0..UNSAVED_REPORTS_MAX {
             // After a loss the shard has got the dropped ranges instead.
-            let Some(change) = file.query(|state| state.unsaved_byte()) else {
+            let Some(byte) = file.query(|state| state.unsaved_byte()) else {
                 return self.report_loss(file.inode).await;
             };
-            match self.record_damage(file.inode, change).await {
+            match self.record_damage(file.inode, byte.into()).await {
                 Err(error) if error.errno == Errno::EAGAIN => self.refresh_base(file).await?,
                 recorded => return recorded,
             }

@@ -21,7 +21,8 @@ use pando_engine::{Kv, read};
 use pando_metrics::Wait;
 use pando_types::holdings::SlotMask;
 use pando_types::request::{
-    CLAIMED_RANGES_MAX, FileIntent, InodeRange, RecallNeed, ReturnWrites, ShareFile, WriteGrant, WriteRecall,
+    CLAIMED_RANGES_MAX, FileIntent, InodeRange, RecallNeed, ReturnWrites, ShareFile, UnsavedByte, WriteGrant,
+    WriteRecall,
 };
 use pando_types::{Errno, FileKind, FileRange, FsError, InodeId, RangeSet, SessionId};
 use parking_lot::{Mutex, MutexGuard};
@@ -48,7 +49,7 @@ pub(super) struct Writers(Mutex<WriterTable>);
 /// What a [`ShareFile`] has come to.
 pub(crate) enum Sharing {
     Waiting(u64),
-    WaitingForStore(u64),
+    WaitingForStore { ticket: u64, unsaved: Option<UnsavedByte> },
     Ready(Granted),
 }
 
@@ -213,14 +214,14 @@ impl Leader {
             FileIntent::Append => self.lease_for_appending(call).await?,
             FileIntent::Claim { .. } => unreachable!("a claim waits for nothing"),
         };
-        let waits_for_store = |writers: &FileWriters| writers.waits_for_store(session);
-        Ok(match granted {
-            Some(granted) => Sharing::Ready(granted),
-            None if self.writer_table().files.get(&inode).is_some_and(waits_for_store) => {
-                Sharing::WaitingForStore(call.ticket)
-            }
-            None => Sharing::Waiting(call.ticket),
-        })
+        Ok(granted.map_or_else(|| self.reason_to_wait(call), Sharing::Ready))
+    }
+
+    fn reason_to_wait(&self, ShareCall { inode, session, ticket, .. }: ShareCall) -> Sharing {
+        match self.writer_table().files.get(&inode).and_then(|writers| writers.postponing_holder(session)) {
+            Some(holder) => Sharing::WaitingForStore { ticket, unsaved: holder.unsaved },
+            None => Sharing::Waiting(ticket),
+        }
     }
 
     /// A new leader learns of the sessions only after its first requests.

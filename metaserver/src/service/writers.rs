@@ -29,7 +29,7 @@ pub(super) async fn share(
     }
     let Granted { mut grant, neighbours, has_read_lease } = match leader.share_file(caller.session, &request).await? {
         Sharing::Waiting(ticket) => return Ok(SharedFile::Waiting(ticket)),
-        Sharing::WaitingForStore(ticket) => return Ok(SharedFile::WaitingForStore(ticket)),
+        Sharing::WaitingForStore { ticket, unsaved } => return Ok(SharedFile::WaitingForStore { ticket, unsaved }),
         Sharing::Ready(granted) => granted,
     };
     // Before the read, so that it has all that a writer which has left meanwhile has committed.

@@ -14,6 +14,7 @@ use super::file::{SimFile, WRITE, read_file};
 use super::job::{Job, create, name};
 use super::link::LinkState;
 use super::machine::{DirectoryEntry, Machine, MachineOptions};
+use crate::faults::repair_all;
 use crate::world::TIMEOUT;
 
 /// Too large for the log, and small enough for `--async-close`.
@@ -45,6 +46,11 @@ pub async fn run_all(job: &Job) {
     let publisher = Machine::boot(&job.world, "publisher", options).await;
     for is_lost in [false, true] {
         rename_waits_for_the_store_of_another_machine(job, &writer, &publisher, is_lost).await;
+    }
+    for append in [false, true] {
+        for fate in [WriterFate::Stays, WriterFate::Returns, WriterFate::IsLost, WriterFate::IsLostWithLeaders] {
+            lookup_waits_for_the_store_of_another_machine(job, &writer, &publisher, append, fate).await;
+        }
     }
 
     let options = MachineOptions { async_close: true, ..MachineOptions::default() };
@@ -194,6 +200,62 @@ async fn rename_waits_for_the_store_of_another_machine(
     let (published, ()) = futures::join!(names.publish(publisher), outage);
 
     assert_eq!(published, if is_lost { Err(Errno::EIO) } else { Ok(()) });
+    sleep(BEYOND_A_DEADLINE).await;
+    names.assert_model_is(job, if is_lost { OLD } else { NEW }).await;
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum WriterFate {
+    Stays,
+    /// It is cut off for a while.
+    Returns,
+    IsLost,
+    IsLostWithLeaders,
+}
+
+/// The kernel looks the file up before it sends the rename, so the rename itself meets no writer.
+async fn lookup_waits_for_the_store_of_another_machine(
+    job: &Job,
+    writer: &Machine,
+    publisher: &Machine,
+    append: bool,
+    fate: WriterFate,
+) {
+    let Save { file, names } = begin_save(job, writer, OpenMode { append, ..WRITE }).await;
+    writer.store_faults.inject(StoreOperation::Put, Fault::Throttle, u32::MAX);
+    let publish = async {
+        sleep(Duration::from_secs(1)).await;
+        publisher.client().lookup(names.temporary.parent, &name(names.temporary.name)).await.unwrap();
+        names.publish(publisher).await
+    };
+    let outage = async {
+        sleep(BEYOND_A_DEADLINE).await;
+        assert_eq!(job.observer.client().count_lost_files(file.inode).await.unwrap(), 0, "a wait is no damage");
+        match fate {
+            WriterFate::Stays => {}
+            WriterFate::Returns => {
+                writer.link.set(LinkState::Down);
+                sleep(BEYOND_A_DEADLINE).await;
+                writer.link.set(LinkState::Up);
+            }
+            WriterFate::IsLost => writer.reboot(false).await,
+            WriterFate::IsLostWithLeaders => {
+                job.world.nodes().into_iter().for_each(|node| job.world.crash(node));
+                futures::join!(writer.reboot(false), repair_all(&job.world));
+            }
+        }
+        writer.store_faults.clear();
+    };
+    let (published, ()) = futures::join!(publish, outage);
+
+    assert_eq!(published, if fate == WriterFate::Stays { Ok(()) } else { Err(Errno::EIO) }, "{fate:?}");
+    let is_lost = matches!(fate, WriterFate::IsLost | WriterFate::IsLostWithLeaders);
+    if !is_lost {
+        file.close().await.unwrap();
+    }
+    if fate == WriterFate::Returns {
+        names.publish(publisher).await.unwrap();
+    }
     sleep(BEYOND_A_DEADLINE).await;
     names.assert_model_is(job, if is_lost { OLD } else { NEW }).await;
 }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use futures::stream::{self, StreamExt};
 use pando_tasks::Dependency;
-use pando_types::request::{RecallNeed, ReturnWrites, WriteRecall};
+use pando_types::request::{RecallNeed, ReturnWrites, UnsavedByte, WriteRecall};
 use pando_types::{FileRange, InodeId, SessionId, ShardId};
 
 use crate::file::Files;
@@ -63,11 +63,9 @@ impl Files {
         if !is_received || may_be_spare {
             self.grants.void(recall.inode);
         }
-        let answer =
-            ReturnWrites { recall, released: FileRange::ALL, has_failed: false, is_mapped: false, is_postponed: false };
+        let answer = ReturnWrites::of_unused_lease(recall);
         let Some(file) = self.table.find(recall.inode) else { return answer };
         let answer = ReturnWrites { is_mapped: file.query(FileState::has_mapped_pages), ..answer };
-        let postponed = ReturnWrites { released: FileRange::EMPTY, is_postponed: true, ..answer };
         let RecallNeed::Write(wanted) = recall.need else {
             if file.query(|state| must_commit(state, recall.need)) {
                 let is_postponed = self.commit_waits_for_store(&file).await;
@@ -77,7 +75,7 @@ impl Files {
                     self.report_before_error(file.inode, true).await;
                 }
                 if is_postponed {
-                    return postponed;
+                    return self.postpone(&file, answer).await;
                 }
             }
             if recall.need == RecallNeed::ReadByWriter {
@@ -91,12 +89,26 @@ impl Files {
             file.with(|state| state.release_range(wanted))
         };
         if released.needs_commit && self.commit_waits_for_store(&file).await {
-            return postponed;
+            return self.postpone(&file, answer).await;
         }
         let has_failed = released.needs_commit
             && !self.commit_for_others(&file).await
             && file.query(|state| state.has_changes_in(released.range));
         ReturnWrites { released: released.range, has_failed, ..answer }
+    }
+
+    async fn postpone(&self, file: &OpenFile, answer: ReturnWrites) -> ReturnWrites {
+        // Other writers move the version, and a byte counts only for the present one.
+        let is_shared = file.query(FileState::is_shared);
+        let page = if is_shared { self.metadata.content(file.inode, 0).await.ok() } else { None };
+        let unsaved = file.query(|state| match page {
+            // A commit that was sent may be the cause of that version.
+            Some(page) if !state.has_sent_commit() => {
+                Some(UnsavedByte { version: page.attr.version, ..state.unsaved_byte()? })
+            }
+            _ => state.unsaved_byte(),
+        });
+        ReturnWrites { released: FileRange::EMPTY, is_postponed: true, unsaved, ..answer }
     }
 
     /// The leader repeats a recall every second, and takes the lease if it gets no answer at all.

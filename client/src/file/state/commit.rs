@@ -260,6 +260,10 @@ impl FileState {
         self.unanswered().cloned()
     }
 
+    pub(crate) fn has_sent_commit(&self) -> bool {
+        self.active.as_ref().is_some_and(|active| !matches!(active.phase, CommitPhase::Prepared))
+    }
+
     pub(crate) fn unanswered(&self) -> Option<&CommitReceipt> {
         match &self.active.as_ref()?.phase {
             CommitPhase::Unanswered(receipt) => Some(receipt),

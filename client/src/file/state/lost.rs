@@ -3,7 +3,7 @@
 //! Not here: the calls that report a loss (`file/losses.rs`).
 //! Invariant: no accepted byte is dropped without a record.
 
-use pando_types::command::DamageChange;
+use pando_types::request::UnsavedByte;
 use pando_types::{FsError, RangeSet, SegmentId};
 
 use crate::file::losses::{self, Loss, LossEvent};
@@ -99,12 +99,12 @@ impl FileState {
         ranges
     }
 
-    /// The report of a byte that the file lacks now, and that a commit of its changes brings.
-    pub(crate) fn unsaved_byte(&self) -> Option<DamageChange> {
+    /// A byte that the file lacks now, and that a commit of its changes brings.
+    pub(crate) fn unsaved_byte(&self) -> Option<UnsavedByte> {
         let first = self.unsaved_ranges().first()?;
         let is_cut = self.all_pending().any(|pending| pending.cut.is_some_and(|cut| cut <= first));
         let offset = if is_cut || !self.touches_appended(first + 1) { Some(first) } else { None };
-        Some(DamageChange::Unsaved { offset, version: self.attr.version })
+        Some(UnsavedByte { offset, version: self.attr.version })
     }
 
     /// Records these ranges as lost. The uncommitted changes stay.

@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 use pando_tasks::Dependency;
 use pando_types::command::{Commit, LoggedObject, WriteGuard};
 use pando_types::request::{
-    ChangeHints, CheckUnchanged, FileAccess, FileIntent, PinSegments, ReturnWrites, ShareFile, SharedFile,
+    ChangeHints, CheckUnchanged, FileAccess, FileIntent, PinSegments, ReturnWrites, ShareFile, SharedFile, UnsavedByte,
 };
-use pando_types::{Attr, Command, Errno, FsError, InodeId, SegmentId};
+use pando_types::{Attr, Command, Errno, ErrorKind, FsError, InodeId, SegmentId};
 
 use super::Meta;
 use crate::boot_clock::BootInstant;
@@ -48,6 +48,7 @@ impl Meta {
         let deadline = self.connection().deadline();
         let mut store_wait = self.supervisor().waits().begin(Dependency::Store);
         let mut begun = Instant::now();
+        let mut awaited_byte = None;
         while begun.elapsed() < WAIT_MAX {
             let only_reads =
                 matches!(request.intent, FileIntent::Size { .. } | FileIntent::Read { .. } | FileIntent::Publish);
@@ -63,18 +64,37 @@ impl Meta {
             let recall_count = self.leases().recall_count();
             match self.calls.ask(inode.slot(), request.clone()).await? {
                 SharedFile::Waiting(ticket) => request.ticket = Some(ticket),
-                SharedFile::WaitingForStore(ticket) => {
+                SharedFile::WaitingForStore { ticket, unsaved } => {
                     let may_wait = store_wait.note_failure(&UNSTORED_CHANGES) || Instant::now() < deadline;
                     if !may_wait || self.supervisor().waits().is_stopped() || self.is_given_up() {
                         return Err(FsError::unavailable(UNSTORED_CHANGES));
                     }
                     request.ticket = Some(ticket);
+                    awaited_byte = unsaved.or(awaited_byte);
                     begun = Instant::now();
                 }
-                SharedFile::Ready(access) => return Ok(self.accept_access(inode, *access, sent, recall_count)),
+                SharedFile::Ready(access) => match awaited_byte.take() {
+                    Some(byte) if only_reads && byte.version == access.attr.version => {
+                        Box::pin(self.record_missing_byte(inode, byte)).await?;
+                        begun = Instant::now();
+                    }
+                    _ => return Ok(self.accept_access(inode, *access, sent, recall_count)),
+                },
             }
         }
         Err(FsError::unavailable("other clients have kept this file for five minutes"))
+    }
+
+    /// The wait for a writer has ended without its commit, so nobody may publish the file before
+    /// that commit. The writer cannot report this itself: it has fallen silent, and may be gone.
+    async fn record_missing_byte(&self, inode: InodeId, byte: UnsavedByte) -> Result<(), FsError> {
+        match self.record_damage(inode, byte.into()).await {
+            Ok(_) => tracing::warn!(%inode, "a file is damaged until the mount that writes it has saved its data"),
+            // The commit has come after all, the file is gone, or this client may only read.
+            Err(error) if error.kind == ErrorKind::User => {}
+            Err(error) => return Err(error),
+        }
+        Ok(())
     }
 
     /// Has other clients commit their changes of a file that has just been looked up, before it

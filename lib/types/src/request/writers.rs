@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::read::Content;
 use crate::attr::Attr;
+use crate::command::DamageChange;
 use crate::extent::FileRange;
 use crate::ids::{InodeId, SegmentId};
 
@@ -83,7 +84,10 @@ pub enum SharedFile {
     Waiting(u64),
     Ready(Box<FileAccess>),
     /// Like `Waiting`, and one of those clients waits for the store.
-    WaitingForStore(u64),
+    WaitingForStore {
+        ticket: u64,
+        unsaved: Option<UnsavedByte>,
+    },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -155,6 +159,36 @@ pub struct ReturnWrites {
     pub is_mapped: bool,
     /// The holder cannot answer before the store has taken its changes. It keeps its lease.
     pub is_postponed: bool,
+    /// With a postponed answer: for the clients that wait, in case the holder never comes back.
+    pub unsaved: Option<UnsavedByte>,
+}
+
+impl ReturnWrites {
+    /// The answer of a client that does not have the file open.
+    pub fn of_unused_lease(recall: WriteRecall) -> ReturnWrites {
+        ReturnWrites {
+            recall,
+            released: FileRange::ALL,
+            has_failed: false,
+            is_mapped: false,
+            is_postponed: false,
+            unsaved: None,
+        }
+    }
+}
+
+/// A byte that one version of a file lacks, and that its writer's next commit brings.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnsavedByte {
+    /// `None` stands for appended data, which has no position yet.
+    pub offset: Option<u64>,
+    pub version: u64,
+}
+
+impl From<UnsavedByte> for DamageChange {
+    fn from(UnsavedByte { offset, version }: UnsavedByte) -> DamageChange {
+        DamageChange::Unsaved { offset, version }
+    }
 }
 
 /// Keeps segments in the store that a file's mapped pages came from, also if the file drops them.

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pando_types::request::{RecallNeed, ReturnWrites, WriteGrant};
+use pando_types::request::{RecallNeed, ReturnWrites, UnsavedByte, WriteGrant};
 use pando_types::{FileRange, RangeSet, SessionId};
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -43,6 +43,8 @@ pub(super) struct Holder {
     recalled: Option<(Instant, Instant)>,
     /// Its last answer was that it waits for the store.
     is_postponing: bool,
+    /// From that answer.
+    pub unsaved: Option<UnsavedByte>,
 }
 
 /// The last ticket that a holder has answered, for each need that leaves it its lease.
@@ -133,9 +135,11 @@ impl FileWriters {
         self.sessions().any(|holder| holder != session)
     }
 
-    /// Whether a client other than `session` cannot commit before the store is back.
-    pub fn waits_for_store(&self, session: SessionId) -> bool {
-        self.holders.iter().any(|(other, holder)| *other != session && holder.is_postponing)
+    /// A client other than `session` that cannot commit before the store is back. Of several, it is
+    /// the one that knows the newest version.
+    pub fn postponing_holder(&self, session: SessionId) -> Option<&Holder> {
+        let others = self.holders.iter().filter(|(other, holder)| **other != session && holder.is_postponing);
+        others.map(|(_, holder)| holder).max_by_key(|holder| holder.unsaved.map(|byte| byte.version))
     }
 
     /// Whether a client has the whole file without an interruption, and nobody waits for it.
@@ -273,6 +277,7 @@ impl FileWriters {
             answered: AnsweredTickets::default(),
             recalled: None,
             is_postponing: false,
+            unsaved: None,
         });
         holder.grant = number;
         holder.granted_at = now;
@@ -298,6 +303,7 @@ impl FileWriters {
         let Some(holder) = self.holders.get_mut(&session) else { return };
         holder.forget_recalls();
         holder.is_postponing = answer.is_postponed;
+        holder.unsaved = answer.unsaved;
         if answer.is_postponed {
             return;
         }
@@ -378,13 +384,8 @@ mod tests {
     }
 
     fn answer(grant: u64, need: RecallNeed, released: FileRange) -> ReturnWrites {
-        ReturnWrites {
-            recall: WriteRecall { inode: InodeId(9), ticket: 50, grant, need },
-            released,
-            has_failed: false,
-            is_mapped: false,
-            is_postponed: false,
-        }
+        let recall = WriteRecall { inode: InodeId(9), ticket: 50, grant, need };
+        ReturnWrites { released, ..ReturnWrites::of_unused_lease(recall) }
     }
 
     #[test]
