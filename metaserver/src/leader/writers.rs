@@ -12,7 +12,7 @@ mod changes;
 mod file;
 mod history;
 mod late_removals;
-mod shared_files;
+mod recent_files;
 mod table;
 
 use std::time::Duration;
@@ -414,6 +414,9 @@ impl Leader {
             writers.apply_return(session, answer, now);
             if needs_history {
                 table.shared.insert(answer.recall.inode, now);
+            }
+            if answer.has_writer {
+                table.left_open.insert(answer.recall.inode, now);
             }
         }
         table.tidy(answer.recall.inode, now);

@@ -104,7 +104,7 @@ async fn before_a_rewrite(job: &Job) {
     for silence in [SILENCE, 8 * SILENCE] {
         let directory = job.new_directory(&machine, job.directories[0]).await.unwrap();
         let mut inodes = Vec::new();
-        for text in ["rewritten", "open", "unused"] {
+        for text in ["rewritten", "open", "mapped", "mapped-and-read", "unused"] {
             let inode = create(&machine, directory, text, NewNode::File).await.unwrap();
             let file = SimFile::open(&machine, inode, UNSTAGED).await.unwrap();
             file.write(0, b"old").await.unwrap();
@@ -112,7 +112,7 @@ async fn before_a_rewrite(job: &Job) {
             inodes.push(inode);
         }
         machine.link.set(LinkState::Down);
-        for text in ["rewritten", "open", "unused"] {
+        for text in ["rewritten", "open", "mapped", "mapped-and-read", "unused"] {
             machine.client().unlink(directory, &name(text)).await.unwrap();
         }
         sleep(silence).await;
@@ -120,11 +120,26 @@ async fn before_a_rewrite(job: &Job) {
         write_elsewhere(job, inodes[0], b"newer").await;
         let open = SimFile::open(&job.machines[1], inodes[1], OpenMode { truncate: true, ..UNSTAGED }).await.unwrap();
         open.write(0, b"uncommitted").await.unwrap();
+        let mut mapped = Vec::new();
+        for inode in &inodes[2..4] {
+            mapped.push(SimFile::open(&job.machines[1], *inode, UNSTAGED).await.unwrap());
+            mapped.last().unwrap().read_pages(0, 3).await.unwrap();
+        }
+        // The mapper returns its lease.
+        read_file(&job.observer, inodes[3]).await.unwrap();
         machine.link.set(LinkState::Up);
         sleep(4 * SILENCE).await;
         open.close().await.unwrap();
+        for file in mapped {
+            file.write_pages(0, b"new").await.unwrap();
+            file.close().await.unwrap();
+        }
 
         let observer = job.observer.client();
+        for text in ["mapped", "mapped-and-read"] {
+            let inode = observer.lookup(directory, &name(text)).await.unwrap().inode;
+            assert_eq!(read_file(&job.observer, inode).await.unwrap(), b"new");
+        }
         assert_eq!(observer.lookup(directory, &name("open")).await.map(|attr| attr.size), Ok(11));
         assert_eq!(observer.lookup(directory, &name("rewritten")).await.map(|attr| attr.size), Ok(5));
         assert_eq!(observer.lookup(directory, &name("unused")).await.unwrap_err().errno, Errno::ENOENT);

@@ -65,7 +65,9 @@ impl Files {
         }
         let answer = ReturnWrites::of_unused_lease(recall);
         let Some(file) = self.table.find(recall.inode) else { return answer };
-        let answer = ReturnWrites { is_mapped: file.query(FileState::has_mapped_pages), ..answer };
+        let has_writer = file.query(|state| state.writers > 0);
+        let is_mapped = file.query(FileState::has_mapped_pages);
+        let answer = ReturnWrites { has_writer, is_mapped, ..answer };
         let RecallNeed::Write(wanted) = recall.need else {
             if file.query(|state| must_commit(state, recall.need)) {
                 let is_postponed = self.commit_waits_for_store(&file).await;

@@ -155,6 +155,8 @@ pub struct ReturnWrites {
     pub released: FileRange,
     /// The holder could not commit its changes in that range.
     pub has_failed: bool,
+    /// It has the file open for writing, and may ask for a lease again.
+    pub has_writer: bool,
     /// Its kernel keeps pages that programs can change, so the file needs a write history.
     pub is_mapped: bool,
     /// The holder cannot answer before the store has taken its changes. It keeps its lease.
@@ -170,6 +172,7 @@ impl ReturnWrites {
             recall,
             released: FileRange::ALL,
             has_failed: false,
+            has_writer: false,
             is_mapped: false,
             is_postponed: false,
             unsaved: None,

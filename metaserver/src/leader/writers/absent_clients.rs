@@ -1,7 +1,7 @@
 //! The clients that may have uncommitted changes of files which this leader cannot name. Commits
 //! in their slots record the write history, so that a late commit is refused only for a conflict.
 //!
-//! This module is pure. Not here: the files that are known (`shared_files.rs`).
+//! This module is pure. Not here: the files that are known (`table.rs`).
 
 use std::collections::BTreeMap;
 

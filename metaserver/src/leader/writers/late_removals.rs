@@ -43,8 +43,9 @@ impl Leader {
         self.recall_for_read(call, Some(FileRange::ALL), RecallNeed::Read).await;
         let queued = self.enqueue(call, FileRange::ALL, WaiterRole::Change);
         let mut table = self.writer_table();
+        let may_be_open = table.left_open.contains(inode);
         let writers = table.files.get_mut(&inode)?;
-        if writers.is_shared_with(session) {
+        if may_be_open || writers.is_shared_with(session) {
             *version = NO_VERSION;
             return None;
         }

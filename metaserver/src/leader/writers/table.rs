@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use super::absent_clients::AbsentClients;
 use super::file::{FileWriters, RECENT_TIME};
-use super::shared_files::SharedFiles;
+use super::recent_files::RecentFiles;
 use crate::leader::OpenSummary;
 use crate::leader::clients::{POLL_TTL, RECONNECT_TIME_MAX, SILENT_TIME_MAX};
 
@@ -34,7 +34,11 @@ pub(super) struct WriterTable {
     last_number: u64,
     pub files: HashMap<InodeId, FileWriters>,
     pub clients: WriterClients,
-    pub shared: SharedFiles,
+    /// The files that have had several writers lately. Their commits record the write history, also
+    /// while only one client has a lease: another may be cut off with unsaved changes.
+    pub shared: RecentFiles,
+    /// The files that a recalled holder has kept open for writing. A late `unlink` spares them.
+    pub left_open: RecentFiles,
     pub absent: AbsentClients,
     /// The files that are kept only for their recent writer, oldest first.
     idle: VecDeque<(Instant, InodeId)>,
@@ -207,6 +211,7 @@ impl WriterTable {
         }
         self.swept = Some(now);
         self.shared.age(now);
+        self.left_open.age(now);
         while let Some(&(at, file)) = self.idle.front()
             && now >= at + RECENT_TIME
         {

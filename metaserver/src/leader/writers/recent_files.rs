@@ -1,5 +1,4 @@
-//! The files that have had several writers lately. Their commits record the write history, also
-//! while only one client has a lease: another may be cut off with unsaved changes. This is pure.
+//! A set of files that forgets them after a day or two, or when it is full. This module is pure.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,13 +13,13 @@ const HALF_FILES_MAX: usize = 64 << 10;
 
 /// A young and an old half. When the young half is full or aged, it replaces the old half.
 #[derive(Default)]
-pub(super) struct SharedFiles {
+pub(super) struct RecentFiles {
     young: BTreeSet<InodeId>,
     old: BTreeSet<InodeId>,
     young_since: Option<Instant>,
 }
 
-impl SharedFiles {
+impl RecentFiles {
     pub fn insert(&mut self, file: InodeId, now: Instant) {
         self.age(now);
         self.young.insert(file);
@@ -45,7 +44,7 @@ mod tests {
     #[test]
     fn file_is_forgotten_after_two_days_or_after_many_others() {
         let now = Instant::now();
-        let mut files = SharedFiles::default();
+        let mut files = RecentFiles::default();
         let last = 2 * HALF_FILES_MAX as u64;
         (0..=last).for_each(|file| files.insert(InodeId(file), now));
         assert!(!files.contains(InodeId(0)) && files.contains(InodeId(last / 2)));
