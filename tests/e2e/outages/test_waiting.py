@@ -112,6 +112,24 @@ def test_killed_and_failed_programs_end_and_their_data_is_saved_later(cluster):
         assert (other / "killed").read_bytes() == (other / "failed").read_bytes() == DATA
 
 
+@pytest.mark.parametrize("call", ["rename", "link"])
+def test_killed_program_publishes_nothing_after_the_outage(cluster, call):
+    mount = cluster.mount_service()
+    write = "f = os.open('temporary', os.O_WRONLY | os.O_CREAT); os.fsync(f)"
+    publish = f"os.write(f, DATA[:2_000_000]); os.{call}('temporary', 'model')"
+    program = paused(mount, write, publish)
+    cluster.store.reset(Distance(is_down=True))
+    resume(program)
+    wait_for_outage(mount, "store")
+    program.kill()
+    assert end(program) == -signal.SIGKILL
+    cluster.store.reset(NEAR)
+    harness.run("flush", mount.point)
+    mount.stop()
+    with cluster.mounted() as other:
+        assert os.listdir(other) == ["temporary"]
+
+
 def test_forced_unmount_ends_the_wait_and_reports_the_loss(cluster):
     mount = cluster.mount_service(env=FAST)
     program = paused(mount, "f = open('f', 'wb', 0); f.write(b'x')", "os.fsync(f.fileno())")

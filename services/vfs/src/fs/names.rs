@@ -215,7 +215,7 @@ impl KernelRequest {
         self.require(Need::Access(parent, CHANGE_NAMES)).await?;
         let (since, name) = (self.client.moment(), FileName::new(name)?);
         self.fs.kernel_cache.drop_unwanted(Vec::from_iter(self.client.mapped_pages_of(inode))).await;
-        let attr = self.recording_client().link(inode, parent, &name).await?;
+        let attr = self.until_abandoned(&self.recording_client()).link(inode, parent, &name).await?;
         self.prepare_size(&attr, since).await;
         self.note_changed([parent, inode]);
         Ok(self.entry_reply(parent, &name, attr, since))
