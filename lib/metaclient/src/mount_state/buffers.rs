@@ -10,6 +10,7 @@
 use std::fs::File;
 use std::io;
 use std::ops::Deref;
+use std::os::unix::fs::FileExt;
 use std::ptr::NonNull;
 use std::sync::Arc;
 
@@ -38,6 +39,8 @@ struct SharedBuffers {
     start: u64,
     /// The limit of the process for the size of a file.
     file_bytes_max: u64,
+    /// Held during a write to the file. Linux runs those in turn, and page faults side by side.
+    file_writer: Mutex<()>,
     pool: Mutex<BufferPool>,
     shards: Box<[Mutex<BufferShard>]>,
 }
@@ -61,6 +64,8 @@ struct OwnedCell {
     shard: ShardIndex,
     address: CellAddress,
     memory: NonNull<u8>,
+    /// Its slot had no memory when it was taken.
+    is_cold: bool,
 }
 
 // SAFETY: the memory is accessed through one `WriteBuffer`, by the rules of its references.
@@ -85,7 +90,8 @@ impl WriteBuffers {
     pub(super) fn open(file: File, start: u64, file_bytes_max: u64, shards: usize) -> io::Result<WriteBuffers> {
         let extents = file.metadata()?.len().saturating_sub(start) / EXTENT_BYTES;
         let shards = (0..shards).map(|_| Mutex::default()).collect();
-        let shared = SharedBuffers { file, start, file_bytes_max, pool: Mutex::default(), shards };
+        let file_writer = Mutex::default();
+        let shared = SharedBuffers { file, start, file_bytes_max, file_writer, pool: Mutex::default(), shards };
         for _ in 0..extents {
             let mut pool = shared.pool.lock();
             shared.map_extent(&mut pool)?;
@@ -176,11 +182,8 @@ impl SharedBuffers {
         };
         let memory = shard.memory_of(taken.address);
         drop(shard);
-        let cell = OwnedCell { buffers: self.clone(), shard: index, address: taken.address, memory };
-        if !taken.has_memory {
-            cell.populate();
-        }
-        Some(Arc::new(cell))
+        let is_cold = !taken.has_memory;
+        Some(Arc::new(OwnedCell { buffers: self.clone(), shard: index, address: taken.address, memory, is_cold }))
     }
 
     /// A slot may have cells of several files, so one shard gets all slots of the predecessors.
@@ -192,7 +195,7 @@ impl SharedBuffers {
         }
         shard.follow_extents(&pool);
         let memory = shard.memory_of(address);
-        Some(Arc::new(OwnedCell { buffers: self.clone(), shard: ShardIndex::FIRST, address, memory }))
+        Some(Arc::new(OwnedCell { buffers: self.clone(), shard: ShardIndex::FIRST, address, memory, is_cold: false }))
     }
 
     fn refill(&self, shard: &mut BufferShard) -> io::Result<()> {
@@ -264,6 +267,17 @@ fn locate(extents: &[Arc<MmapRaw>], slot: u32) -> (&MmapRaw, usize) {
 }
 
 impl OwnedCell {
+    /// Writes a whole slot through the file, if no other thread does. New pages cost half as much
+    /// that way, because Linux neither clears nor maps them. Returns false if it did not.
+    fn try_fill_slot(&self, data: &[u8]) -> bool {
+        if data.len() != SLOT_BYTES {
+            return false;
+        }
+        let Some(_writer) = self.buffers.file_writer.try_lock() else { return false };
+        let offset = self.buffers.start + u64::from(self.address.slot()) * SLOT_BYTES as u64;
+        self.buffers.file.write_all_at(data, offset).is_ok()
+    }
+
     /// Gives memory to the slot that this cell begins. One call is cheaper than a fault for each
     /// page. Linux before 5.14 refuses it.
     fn populate(&self) {
@@ -303,6 +317,13 @@ impl WriteBuffer {
                 bytes.extend_from_slice(&data[overlap..]);
             }
             BufferMemory::Shared { cell, length } => {
+                if cell.is_cold && *length == 0 {
+                    if cell.try_fill_slot(data) {
+                        *length = end;
+                        return;
+                    }
+                    cell.populate();
+                }
                 // SAFETY: the cell stays mapped while it is owned, and only `self` can reach it.
                 let memory = unsafe { std::slice::from_raw_parts_mut(cell.memory.as_ptr(), end) };
                 memory[at..].copy_from_slice(data);
@@ -390,6 +411,25 @@ mod tests {
         successor.free_left();
         successor.release(u64::MAX);
         assert_eq!(inherited.freeze(), "\0\0kept");
+    }
+
+    #[test]
+    fn whole_slot_has_its_bytes_whether_or_not_it_is_written_through_the_file() {
+        let buffers = WriteBuffers::open(new_file(), 1 << 20, u64::MAX, 1).unwrap();
+        let shared = buffers.shared.clone().unwrap();
+        let fill = |number: usize| {
+            let _other_writer = number.is_multiple_of(3).then(|| shared.file_writer.lock());
+            let mut buffer = buffers.take(SLOT_BYTES);
+            buffer.put(0, &vec![number as u8; SLOT_BYTES]);
+            buffer.put(1, b"x");
+            buffer
+        };
+        let filled = Vec::from_iter((0..EXTENT_SLOTS as usize + 3).map(fill));
+        for (number, buffer) in filled.iter().enumerate() {
+            let mut expected = vec![number as u8; SLOT_BYTES];
+            expected[1] = b'x';
+            assert!(buffer[..] == expected, "buffer {number}");
+        }
     }
 
     #[test]
