@@ -103,7 +103,7 @@ impl RecallHandler for ClientRecalls {
     }
 
     fn shard_answered(&self, session: SessionId, shard: ShardId, sent: BootInstant) {
-        self.namespace.delegations().confirm(session, shard, sent);
+        let lapsed = self.namespace.delegations().confirm(session, shard, sent);
         self.locks.shard_answered(session, shard, sent);
         if self.namespace.meta().session() == Some(session) {
             self.files.shard_answered(session, shard);
@@ -111,7 +111,8 @@ impl RecallHandler for ClientRecalls {
         self.remove_ended_delegations();
         self.namespace.shrink_ahead(*self.files.pressure.borrow() != Level::Free);
         let Some(this) = self.this.upgrade() else { return };
-        for delegation in self.namespace.delegations().idle().into_iter().filter(|idle| idle.begin_recall()) {
+        let unwanted = lapsed.into_iter().chain(self.namespace.delegations().idle());
+        for delegation in unwanted.filter(|delegation| delegation.begin_recall()) {
             self.namespace.meta().supervisor().spawn("delegation-return", this.clone().give_back(delegation));
         }
     }

@@ -5,7 +5,7 @@
 //! (`recalls.rs`).
 //!
 //! Invariants: a delegation is returned only after all its changes are delivered. No call is
-//! answered locally if the shard has been silent for [`pando_types::limits::DELEGATION_TTL_MS`],
+//! answered locally once the shard has been silent for [`pando_types::limits::DELEGATION_TTL_MS`],
 //! because the shard may have revoked the delegation.
 
 mod directory;
@@ -266,15 +266,19 @@ impl Delegations {
     }
 
     /// Renews a shard's delegations after it answered a poll that `session` sent at `sent`. Ends
-    /// those of earlier sessions.
-    pub(crate) fn confirm(&self, session: SessionId, shard: ShardId, sent: BootInstant) {
+    /// those of earlier sessions. Returns those that have lapsed, which must be given back.
+    pub(crate) fn confirm(&self, session: SessionId, shard: ShardId, sent: BootInstant) -> Vec<Arc<HeldDelegation>> {
         let (roots, live) = (self.roots(), self.meta.session());
+        let mut lapsed = Vec::new();
         for delegation in roots.values().filter(|delegation| self.meta.shard(delegation.root) == shard) {
             match live == Some(delegation.session) {
-                true if delegation.session == session => delegation.confirm(sent),
-                true => {}
+                true if delegation.session != session => {}
+                // The lack of a recall proves nothing: it is sent once, and only by its own leader.
+                true if delegation.has_lapsed() => lapsed.push(delegation.clone()),
+                true => delegation.confirm(sent),
                 false => delegation.expire(),
             }
         }
+        lapsed
     }
 }

@@ -26,6 +26,7 @@ pub async fn run_deliveries(job: &Job) {
     in_a_delegation(job).await;
     beside_a_delegation(job).await;
     before_a_rewrite(job).await;
+    after_a_forgotten_revocation(job).await;
 }
 
 pub async fn run_mappings(job: &Job) {
@@ -143,6 +144,34 @@ async fn before_a_rewrite(job: &Job) {
         assert_eq!(observer.lookup(directory, &name("open")).await.map(|attr| attr.size), Ok(11));
         assert_eq!(observer.lookup(directory, &name("rewritten")).await.map(|attr| attr.size), Ok(5));
         assert_eq!(observer.lookup(directory, &name("unused")).await.unwrap_err().errno, Errno::ENOENT);
+    }
+}
+
+/// The leader that has revoked the delegation is gone before it could tell the holder.
+async fn after_a_forgotten_revocation(job: &Job) {
+    let waiting = MachineOptions { outage_timeout: Some(Duration::MAX), ..MachineOptions::default() };
+    let machine = Machine::boot(&job.world, "revoked", waiting).await;
+    for is_frozen in [false, true] {
+        let directory = job.new_directory(&machine, job.directories[0]).await.unwrap();
+        let inode = create(&machine, directory, "old", NewNode::File).await.unwrap();
+        let file = SimFile::open(&machine, inode, UNSTAGED).await.unwrap();
+        file.write(0, b"old").await.unwrap();
+        file.close().await.unwrap();
+        sleep(SILENCE).await;
+        machine.link.set(LinkState::Down);
+        machine.set_frozen(is_frozen);
+        let added = create(&job.machines[1], directory, "added", NewNode::File).await.unwrap();
+        write_elsewhere(job, inode, b"newer").await;
+        job.world.nodes().into_iter().for_each(|node| job.world.crash(node));
+        repair_all(&job.world).await;
+        machine.set_frozen(false);
+        machine.link.set(LinkState::Up);
+        sleep(2 * SILENCE).await;
+
+        let client = machine.client();
+        assert_eq!(client.lookup(directory, &name("added")).await.map(|attr| attr.inode), Ok(added));
+        assert_eq!(client.lookup(directory, &name("old")).await.map(|attr| attr.size), Ok(5));
+        assert_eq!(read_file(&machine, inode).await.unwrap(), b"newer");
     }
 }
 

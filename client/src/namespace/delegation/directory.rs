@@ -4,8 +4,7 @@
 //! delay or as soon as a caller waits for them.
 //!
 //! Invariants: a crash loses only the latest changes, never one in the middle. No name or attribute
-//! changes locally once the delegation is recalled, or while its shard has been silent for too
-//! long.
+//! changes locally once the delegation is recalled or has lapsed.
 
 use std::collections::{HashMap, VecDeque};
 use std::ops::Range;
@@ -272,9 +271,13 @@ impl HeldDelegation {
     /// Locks the state, if calls may be answered from it.
     fn lock_if_active(&self) -> Option<MutexGuard<'_, DelegationState>> {
         let state = self.lock();
-        let since =
-            self.begun.elapsed().saturating_sub(Duration::from_millis(self.confirmed_ms.load(Ordering::Acquire)));
-        (state.phase == Phase::Active && since < TTL).then_some(state)
+        (state.phase == Phase::Active && !self.has_lapsed()).then_some(state)
+    }
+
+    /// Whether the shard has been silent for so long that it may have revoked the delegation.
+    pub(super) fn has_lapsed(&self) -> bool {
+        let confirmed = Duration::from_millis(self.confirmed_ms.load(Ordering::Acquire));
+        self.begun.elapsed().saturating_sub(confirmed) >= TTL
     }
 
     /// Whether calls are answered locally, while the shard keeps other clients out.
