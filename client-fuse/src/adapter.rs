@@ -27,6 +27,7 @@ use pando_vfs::{
 };
 use tokio::runtime::Handle;
 
+use crate::busy_poll::BusyPoll;
 use crate::convert::{dot_attr, errno, file_attr, file_type, header, set_time};
 use crate::features::{KernelOffer, Negotiation};
 use crate::gate::RequestGate;
@@ -41,6 +42,7 @@ pub(crate) struct Adapter {
     pub(crate) backings: Arc<BackingFiles>,
     pub(crate) openers: Arc<RecentOpeners>,
     pub(crate) gate: Arc<RequestGate>,
+    pub(crate) busy_poll: Arc<BusyPoll>,
     pub(crate) negotiation: Negotiation,
     pub(crate) offer: Arc<OnceLock<KernelOffer>>,
     runtime: Handle,
@@ -51,7 +53,8 @@ impl Adapter {
         let state = fs.client().mount_state();
         let backings = Arc::new(BackingFiles::new(state.clone()));
         let gate = RequestGate::new(state.clone());
-        Adapter { fs, backings, openers: Arc::default(), gate, negotiation, offer: Arc::default(), runtime }
+        let busy_poll = Arc::new(BusyPoll::new());
+        Adapter { fs, backings, openers: Arc::default(), gate, busy_poll, negotiation, offer: Arc::default(), runtime }
     }
 
     fn request(&self, req: &Request) -> KernelRequest {
@@ -247,6 +250,7 @@ impl Filesystem for Adapter {
         &self, req: &Request, ino: INodeNo, fh: FileHandle, offset: u64, data: &[u8], write_flags: WriteFlags,
         flags: OpenFlags, _lock_owner: Option<LockOwner>, reply: ReplyWrite,
     ) {
+        self.busy_poll.count_write();
         let kill_privileges = write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
         let from_page = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
         let request = self.request(req).with_file_flags(flags.0);
@@ -261,6 +265,7 @@ impl Filesystem for Adapter {
                 reply::written(reply, result);
                 CLIENT.operations.add("write", began.elapsed());
                 drop(running);
+                self.busy_poll.after_write(data.len());
                 self.gate.leave();
             }
             None => {

@@ -5,6 +5,7 @@
 //! mount point, `/proc`, and the host's memory.
 
 mod adapter;
+mod busy_poll;
 mod calling_process;
 mod convert;
 mod error;

@@ -208,6 +208,7 @@ fn connect_device(
         DeviceNotifier { notifier: session.notifier(), device, root: connection.root, own_mount, waiting_threads };
     adapter.fs.set_notifier(Arc::new(notifier));
     adapter.backings.device.get_or_init(|| shared.clone());
+    adapter.busy_poll.device.get_or_init(|| shared.clone());
     Ok(shared)
 }
 

@@ -96,7 +96,7 @@ pub const LAYERS: &[Layer] = &[
             "mount",
             "take_over",
             "adapter mount_point",
-            "gate held_requests host_memory mount_table passthrough reply warnings",
+            "busy_poll gate held_requests host_memory mount_table passthrough reply warnings",
             "resident_buffers unanswered",
             "features",
             "convert error fusermount limits mount_options notifier",
