@@ -11,7 +11,7 @@ use pando_metaclient::change_record::{ChangeCause, ChangeOutcome, ChangeRecord, 
 use pando_metaclient::mount_state::{Saved, StateKind};
 use pando_types::delegation::{Delivered, Delivery};
 use pando_types::limits::{CHANGES_PER_DELIVERY_MAX, ENTRY_BYTES_MAX};
-use pando_types::{FsError, InodeId, Reply};
+use pando_types::{Errno, FsError, InodeId, Reply};
 use serde::{Deserialize, Serialize};
 use tokio::sync::MutexGuard;
 
@@ -75,9 +75,18 @@ impl Delegations {
             let Ok(replies) = self.meta.recording(record).deliver_late(delivery).await else {
                 return self.record_lost(batch.values().chain(outbox.values()));
             };
-            let refused = batch.values().zip(replies).filter(|(_, reply)| matches!(reply, Reply::Refused(_)));
-            self.record_lost(refused.map(|(change, _)| change));
+            for (delivered, reply) in batch.values().zip(replies) {
+                if let Reply::Refused(errno) = reply {
+                    self.record_refused([delivered].into_iter(), errno);
+                }
+            }
         }
+    }
+
+    fn record_refused<'a>(&self, changes: impl Iterator<Item = &'a Delivered>, errno: Errno) {
+        tracing::error!(%errno, "a delegated change is lost: its shard refused it");
+        let affected = changes.flat_map(|delivered| affected_inodes(&delivered.change)).flatten();
+        self.lost.record(affected, &FsError::user(errno));
     }
 
     fn record_lost<'a>(&self, changes: impl Iterator<Item = &'a Delivered>) {
@@ -104,8 +113,8 @@ impl Redelivery<'_> {
                     let later = outbox.split_off(&(last_number + 1));
                     let batch = std::mem::replace(outbox, later);
                     // It is not known which of them the shard has refused.
-                    if !refusals.is_empty() {
-                        delegations.record_lost(batch.values());
+                    if let Some(Reply::Refused(errno)) = refusals.first() {
+                        delegations.record_refused(batch.values(), *errno);
                     }
                 }
                 _ => delegations.record_lost(std::mem::take(outbox).values()),
