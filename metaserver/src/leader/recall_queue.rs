@@ -129,8 +129,14 @@ impl RecallQueue {
     }
 
     /// A client without a summary is asked about each file.
-    fn is_summary_enough(&self, time: Instant) -> bool {
+    pub fn is_summary_enough(&self, time: Instant) -> bool {
         self.summary.as_ref().is_none_or(|summary| summary.after >= Some(time))
+    }
+
+    /// By the client's last poll.
+    pub fn may_have_open(&self, file: InodeId) -> bool {
+        let lists_file = |summary: &OpenSummary| summary.ranges.binary_search(&InodeRange::of(file)).is_ok();
+        self.summary.as_ref().is_none_or(lists_file)
     }
 
     fn push(&mut self, message: Message) -> u64 {

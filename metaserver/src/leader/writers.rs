@@ -12,7 +12,9 @@ mod changes;
 mod file;
 mod history;
 mod late_removals;
+mod open_writers;
 mod recent_files;
+mod revocations;
 mod table;
 
 use std::time::Duration;
@@ -30,6 +32,7 @@ use tokio::time::Instant;
 use tracing::info;
 
 use self::file::{FileWriters, Waiter, WaiterRole};
+use self::open_writers::NO_GRANT;
 use self::table::WriterTable;
 use super::sessions::is_open;
 use super::{Leader, OpenSummary};
@@ -406,6 +409,9 @@ impl Leader {
     pub(crate) fn return_writes(&self, session: SessionId, answer: &ReturnWrites) {
         let now = Instant::now();
         let mut table = self.writer_table();
+        if answer.recall.grant == NO_GRANT {
+            return table.questions.answer(session, answer);
+        }
         // An answer to another leader says nothing about the leases and requests of this one.
         if table.has_issued(answer.recall.ticket)
             && let Some(writers) = table.files.get_mut(&answer.recall.inode)
@@ -414,9 +420,6 @@ impl Leader {
             writers.apply_return(session, answer, now);
             if needs_history {
                 table.shared.insert(answer.recall.inode, now);
-            }
-            if answer.has_writer {
-                table.left_open.insert(answer.recall.inode, now);
             }
         }
         table.tidy(answer.recall.inode, now);
@@ -460,11 +463,15 @@ impl Leader {
 
     /// Takes what a poll says of a client's open files. Returns whether recalls wait for it.
     pub(super) fn note_writer_poll(&self, session: SessionId, summary: Option<&OpenSummary>) -> bool {
-        self.writer_table().note_poll(session, summary, Instant::now())
+        let mut table = self.writer_table();
+        table.note_poll(session, summary, Instant::now()) || table.questions.has_unsent(session)
     }
 
     pub(super) fn take_write_recalls(&self, session: SessionId) -> Vec<WriteRecall> {
-        self.writer_table().take_recalls(session)
+        let mut table = self.writer_table();
+        let mut recalls = table.take_recalls(session);
+        table.questions.send(session, &mut recalls);
+        recalls
     }
 
     /// Ends the leases of a client that will commit nothing more.

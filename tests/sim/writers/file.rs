@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 
 use super::machine::{Machine, crashed};
 
-const READ: OpenMode = OpenMode {
+pub const READ: OpenMode = OpenMode {
     read: true,
     write: false,
     truncate: false,

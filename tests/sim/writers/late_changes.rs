@@ -11,7 +11,7 @@ use pando_types::project::{ProjectChange, QosPolicy};
 use pando_types::{Errno, InodeId};
 use tokio::time::sleep;
 
-use super::file::{SimFile, WRITE, read_file};
+use super::file::{READ, SimFile, WRITE, read_file};
 use super::job::{Job, create, name};
 use super::link::LinkState;
 use super::machine::{Machine, MachineOptions};
@@ -25,7 +25,14 @@ const SILENCE: Duration = Duration::from_secs(6);
 pub async fn run_deliveries(job: &Job) {
     in_a_delegation(job).await;
     beside_a_delegation(job).await;
+    // The machine of the last case is silent, so no late unlink works before its session ends.
+    sleep(8 * SILENCE).await;
     before_a_rewrite(job).await;
+    sleep(8 * SILENCE).await;
+    beside_a_silent_writer(job).await;
+    after_a_common_silence(job).await;
+    with_a_reused_name(job).await;
+    of_a_crashed_worker(job).await;
     after_a_forgotten_revocation(job).await;
 }
 
@@ -102,10 +109,11 @@ async fn before_a_rewrite(job: &Job) {
     let waiting = MachineOptions { outage_timeout: Some(Duration::MAX), ..MachineOptions::default() };
     let machine = Machine::boot(&job.world, "unlinking", waiting).await;
     machine.client().enable_async_names();
-    for silence in [SILENCE, 8 * SILENCE] {
+    let names = ["rewritten", "open", "mapped", "mapped-and-read", "read-and-mapped", "read", "closed", "unused"];
+    for (silence, changes_leader) in [(SILENCE, false), (8 * SILENCE, false), (SILENCE, true), (8 * SILENCE, true)] {
         let directory = job.new_directory(&machine, job.directories[0]).await.unwrap();
         let mut inodes = Vec::new();
-        for text in ["rewritten", "open", "mapped", "mapped-and-read", "unused"] {
+        for text in names {
             let inode = create(&machine, directory, text, NewNode::File).await.unwrap();
             let file = SimFile::open(&machine, inode, UNSTAGED).await.unwrap();
             file.write(0, b"old").await.unwrap();
@@ -113,7 +121,7 @@ async fn before_a_rewrite(job: &Job) {
             inodes.push(inode);
         }
         machine.link.set(LinkState::Down);
-        for text in ["rewritten", "open", "mapped", "mapped-and-read", "unused"] {
+        for text in names {
             machine.client().unlink(directory, &name(text)).await.unwrap();
         }
         sleep(silence).await;
@@ -121,15 +129,26 @@ async fn before_a_rewrite(job: &Job) {
         write_elsewhere(job, inodes[0], b"newer").await;
         let open = SimFile::open(&job.machines[1], inodes[1], OpenMode { truncate: true, ..UNSTAGED }).await.unwrap();
         open.write(0, b"uncommitted").await.unwrap();
+        // A file that another machine caches is opened without a lease.
+        read_file(&job.observer, inodes[4]).await.unwrap();
         let mut mapped = Vec::new();
-        for inode in &inodes[2..4] {
+        for inode in &inodes[2..5] {
             mapped.push(SimFile::open(&job.machines[1], *inode, UNSTAGED).await.unwrap());
             mapped.last().unwrap().read_pages(0, 3).await.unwrap();
         }
         // The mapper returns its lease.
         read_file(&job.observer, inodes[3]).await.unwrap();
+        let reader = SimFile::open(&job.machines[1], inodes[5], READ).await.unwrap();
+        let closed = SimFile::open(&job.machines[1], inodes[6], UNSTAGED).await.unwrap();
+        read_file(&job.observer, inodes[6]).await.unwrap();
+        closed.close().await.unwrap();
+        if changes_leader {
+            job.world.nodes().into_iter().for_each(|node| job.world.crash(node));
+            repair_all(&job.world).await;
+        }
         machine.link.set(LinkState::Up);
         sleep(4 * SILENCE).await;
+        reader.close().await.unwrap();
         open.close().await.unwrap();
         for file in mapped {
             file.write_pages(0, b"new").await.unwrap();
@@ -137,13 +156,148 @@ async fn before_a_rewrite(job: &Job) {
         }
 
         let observer = job.observer.client();
-        for text in ["mapped", "mapped-and-read"] {
+        for text in ["mapped", "mapped-and-read", "read-and-mapped"] {
             let inode = observer.lookup(directory, &name(text)).await.unwrap().inode;
             assert_eq!(read_file(&job.observer, inode).await.unwrap(), b"new");
         }
         assert_eq!(observer.lookup(directory, &name("open")).await.map(|attr| attr.size), Ok(11));
         assert_eq!(observer.lookup(directory, &name("rewritten")).await.map(|attr| attr.size), Ok(5));
-        assert_eq!(observer.lookup(directory, &name("unused")).await.unwrap_err().errno, Errno::ENOENT);
+        for text in ["read", "closed", "unused"] {
+            assert_eq!(observer.lookup(directory, &name(text)).await.unwrap_err().errno, Errno::ENOENT, "{text}");
+        }
+    }
+}
+
+/// The machine that writes the unlinked file returns later than the one that has unlinked it. The
+/// longer silence ends both sessions.
+async fn beside_a_silent_writer(job: &Job) {
+    let waiting = || MachineOptions { outage_timeout: Some(Duration::MAX), ..MachineOptions::default() };
+    let machine = Machine::boot(&job.world, "earlier", waiting()).await;
+    let writer = Machine::boot(&job.world, "later", waiting()).await;
+    machine.client().enable_async_names();
+    let cases = [(Duration::ZERO, false), (Duration::ZERO, true), (8 * SILENCE, false), (8 * SILENCE, true)];
+    for (silence, changes_leader) in cases {
+        let directory = job.new_directory(&machine, job.directories[0]).await.unwrap();
+        let inode = create(&machine, directory, "file", NewNode::File).await.unwrap();
+        SimFile::open(&machine, inode, UNSTAGED).await.unwrap().close().await.unwrap();
+        sleep(SILENCE).await;
+        machine.link.set(LinkState::Down);
+        machine.client().unlink(directory, &name("file")).await.unwrap();
+        writer.client().lookup(directory, &name("file")).await.unwrap();
+        let file = SimFile::open(&writer, inode, UNSTAGED).await.unwrap();
+        file.write(0, b"new").await.unwrap();
+        writer.link.set(LinkState::Down);
+        sleep(silence).await;
+        if changes_leader {
+            job.world.nodes().into_iter().for_each(|node| job.world.crash(node));
+            repair_all(&job.world).await;
+        }
+        machine.link.set(LinkState::Up);
+        sleep(3 * SILENCE).await;
+        writer.link.set(LinkState::Up);
+        file.close().await.unwrap();
+
+        let found = job.observer.client().lookup(directory, &name("file")).await;
+        assert_eq!(found.map(|attr| attr.size), Ok(3), "{silence:?}, {changes_leader}");
+        sleep(SILENCE).await;
+    }
+}
+
+/// The other machine's session has ended before the revocation, so it cannot have opened the file.
+async fn after_a_common_silence(job: &Job) {
+    let waiting = || MachineOptions { outage_timeout: Some(Duration::MAX), ..MachineOptions::default() };
+    let machine = Machine::boot(&job.world, "second", waiting()).await;
+    let other = Machine::boot(&job.world, "first", waiting()).await;
+    machine.client().enable_async_names();
+    let directory = job.new_directory(&machine, job.directories[0]).await.unwrap();
+    let inode = create(&machine, directory, "file", NewNode::File).await.unwrap();
+    SimFile::open(&machine, inode, UNSTAGED).await.unwrap().close().await.unwrap();
+    create(&other, job.directories[0], "joined", NewNode::File).await.unwrap();
+    sleep(SILENCE).await;
+    other.link.set(LinkState::Down);
+    machine.link.set(LinkState::Down);
+    machine.client().unlink(directory, &name("file")).await.unwrap();
+    sleep(8 * SILENCE).await;
+    other.link.set(LinkState::Up);
+    other.client().lookup(directory, &name("file")).await.unwrap();
+    machine.link.set(LinkState::Up);
+    sleep(4 * SILENCE).await;
+
+    let found = job.observer.client().lookup(directory, &name("file")).await;
+    assert_eq!(found.unwrap_err().errno, Errno::ENOENT);
+}
+
+/// The machine creates the name again. Another one looks into the directory, and falls silent.
+async fn with_a_reused_name(job: &Job) {
+    let waiting = || MachineOptions { outage_timeout: Some(Duration::MAX), ..MachineOptions::default() };
+    let machine = Machine::boot(&job.world, "reusing", waiting()).await;
+    let other = Machine::boot(&job.world, "looking", waiting()).await;
+    machine.client().enable_async_names();
+    for silence in [Duration::ZERO, 8 * SILENCE] {
+        let directory = job.new_directory(&machine, job.directories[0]).await.unwrap();
+        for text in ["sent", "unsent"] {
+            create(&machine, directory, text, NewNode::File).await.unwrap();
+        }
+        let tree = create(&machine, directory, "tree", NewNode::Directory { slot: directory.slot() }).await.unwrap();
+        create(&machine, tree, "old", NewNode::File).await.unwrap();
+        sleep(SILENCE).await;
+        machine.link.set(LinkState::Down);
+        machine.client().unlink(directory, &name("sent")).await.unwrap();
+        sleep(Duration::from_millis(100)).await;
+        machine.client().unlink(directory, &name("unsent")).await.unwrap();
+        let new = create(&machine, directory, "unsent", NewNode::File).await.unwrap();
+        create(&machine, directory, "temporary", NewNode::File).await.unwrap();
+        machine.client().unlink(directory, &name("temporary")).await.unwrap();
+        machine.client().unlink(tree, &name("old")).await.unwrap();
+        machine.client().rmdir(directory, &name("tree")).await.unwrap();
+        let meanwhile = async {
+            other.client().lookup(directory, &name("sent")).await.unwrap();
+            other.link.set(LinkState::Down);
+            sleep(silence).await;
+            machine.link.set(LinkState::Up);
+        };
+        let file = create(&machine, directory, "sent", NewNode::File);
+        let tree = create(&machine, directory, "tree", NewNode::Directory { slot: directory.slot() });
+        let (file, tree, ()) = futures::join!(file, tree, meanwhile);
+        sleep(2 * SILENCE).await;
+        other.link.set(LinkState::Up);
+
+        // These two removals are dropped, so their names must not have been given out again.
+        assert_eq!(file.unwrap_err().errno, Errno::EEXIST);
+        assert_eq!(tree.unwrap_err().errno, Errno::EEXIST);
+        assert_eq!(job.observer.client().lookup(directory, &name("unsent")).await.map(|attr| attr.inode), Ok(new));
+        let temporary = job.observer.client().lookup(directory, &name("temporary")).await;
+        assert_eq!(temporary.unwrap_err().errno, Errno::ENOENT);
+        sleep(SILENCE).await;
+    }
+}
+
+/// The successor reports the refusal that its predecessor would have got.
+async fn of_a_crashed_worker(job: &Job) {
+    let waiting = MachineOptions { outage_timeout: Some(Duration::MAX), ..MachineOptions::default() };
+    let machine = Machine::boot(&job.world, "crashing", waiting).await;
+    for silence in [SILENCE, 8 * SILENCE] {
+        machine.client().enable_async_names();
+        let directory = job.new_directory(&machine, job.directories[0]).await.unwrap();
+        let inode = create(&machine, directory, "file", NewNode::File).await.unwrap();
+        sleep(SILENCE).await;
+        machine.link.set(LinkState::Down);
+        machine.client().unlink(directory, &name("file")).await.unwrap();
+        let meanwhile = async {
+            sleep(silence).await;
+            job.machines[1].client().lookup(directory, &name("file")).await.unwrap();
+            write_elsewhere(job, inode, b"newer").await;
+            machine.link.set(LinkState::Up);
+        };
+        let crash = async {
+            sleep(Duration::from_secs(1)).await;
+            machine.crash(Duration::ZERO).await;
+        };
+        futures::join!(crash, meanwhile);
+        sleep(2 * SILENCE).await;
+
+        assert_eq!(machine.client().sync_directory(directory).await.unwrap_err().errno, Errno::ESTALE);
+        assert_eq!(read_file(&job.observer, inode).await.unwrap(), b"newer");
     }
 }
 

@@ -73,7 +73,8 @@ fn late_delivery_never_removes_or_replaces_a_file_that_somebody_else_made() {
 
 #[test]
 fn guarded_removal_spares_a_changed_file_only_after_a_revocation() {
-    for (is_revoked, is_changed) in [(false, true), (true, false), (true, true)] {
+    let cases = [(false, true), (true, false), (true, true)];
+    for ((is_revoked, is_changed), is_replaced) in cases.into_iter().flat_map(|case| [(case, false), (case, true)]) {
         let mut world = World::new();
         let parent = world.dir(ROOT, "d");
         let inode = world.file(parent, "a");
@@ -86,8 +87,12 @@ fn guarded_removal_spares_a_changed_file_only_after_a_revocation() {
             world.write_inline(inode, b"new");
         }
 
-        let removal = delivered(LocalChange::RemoveGuarded { parent, name: name("a"), inode, version });
-        let reply = deliver(&mut world, parent, vec![removal], true);
+        let removal = if is_replaced {
+            LocalChange::RemoveReplaced { parent, name: name("a"), inode, version }
+        } else {
+            LocalChange::RemoveGuarded { parent, name: name("a"), inode, version }
+        };
+        let reply = deliver(&mut world, parent, vec![delivered(removal)], true);
 
         let is_spared = is_revoked && is_changed;
         let expected = if is_spared { Reply::Refused(Errno::ESTALE) } else { Reply::Done };

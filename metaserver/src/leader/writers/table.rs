@@ -15,7 +15,9 @@ use tokio::time::Instant;
 
 use super::absent_clients::AbsentClients;
 use super::file::{FileWriters, RECENT_TIME};
+use super::open_writers::Questions;
 use super::recent_files::RecentFiles;
+use super::revocations::Revocations;
 use crate::leader::OpenSummary;
 use crate::leader::clients::{POLL_TTL, RECONNECT_TIME_MAX, SILENT_TIME_MAX};
 
@@ -37,9 +39,9 @@ pub(super) struct WriterTable {
     /// The files that have had several writers lately. Their commits record the write history, also
     /// while only one client has a lease: another may be cut off with unsaved changes.
     pub shared: RecentFiles,
-    /// The files that a recalled holder has kept open for writing. A late `unlink` spares them.
-    pub left_open: RecentFiles,
+    pub questions: Questions,
     pub absent: AbsentClients,
+    pub revocations: Revocations,
     /// The files that are kept only for their recent writer, oldest first.
     idle: VecDeque<(Instant, InodeId)>,
     swept: Option<Instant>,
@@ -211,7 +213,7 @@ impl WriterTable {
         }
         self.swept = Some(now);
         self.shared.age(now);
-        self.left_open.age(now);
+        self.questions.sweep();
         while let Some(&(at, file)) = self.idle.front()
             && now >= at + RECENT_TIME
         {
