@@ -31,6 +31,7 @@ mod fragment;
 pub(crate) mod freeze;
 mod intent;
 mod interim;
+mod late_removal;
 mod link;
 mod logged;
 mod names;

@@ -68,7 +68,7 @@ pub use segments::{
     LiveExtent, SparseSegments, extents_in, extents_in_slot, foreign_object, is_segment_live, segments_in_snapshots,
     sparse_segments,
 };
-pub use silent_clients::{may_return, orphan_holder};
+pub use silent_clients::{late_removal, may_return, orphan_holder};
 pub use slot_links::{needed_links, slot_links, unlinked_slots};
 pub use small_extents::{RUN_EXTENTS_MIN, SmallRuns, small_runs, small_runs_of};
 pub use snapshot_view::SnapshotView;

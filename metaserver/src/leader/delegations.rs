@@ -11,6 +11,7 @@ use std::time::Duration;
 use pando_engine::{Kv, ReadError, read};
 use pando_metrics::Wait;
 use pando_types::caller::Caller;
+use pando_types::holdings::SlotMask;
 use pando_types::{Command, FsError, InodeId, SessionId};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -98,7 +99,7 @@ impl Leader {
             let allowed = if is_awaited { RETURN_TIME_MAX } else { POLL_TTL };
             if !has_session || self.delegation_waits.directories.record(directory, now) > allowed {
                 info!(shard = %replica.shard, %directory, session = %holder, "took back a directory that its client did not give back in time");
-                self.note_revocation(directory, holder);
+                self.note_absent_client(holder, SlotMask::of([directory.slot()]));
                 return replica.proposer.propose_own(Command::Revoke { directory, holder }).await.map(|_| ());
             }
             if begun.elapsed() > REQUEST_TIMEOUT {

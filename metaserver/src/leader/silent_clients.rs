@@ -1,17 +1,20 @@
 //! Keeps the orphans that a client with an expired session may have open. It may only be cut off.
 //!
 //! The state names the files that the client has unlinked itself. For those that others delete,
-//! there is only its last poll, in this leader's memory.
+//! there is only its last poll, in this leader's memory. A file with a late removal is kept for any
+//! such client, because its `unlink` is older than the client's writes.
 //! Not here: its uncommitted segments (`collect/leaks.rs`).
 
 use std::collections::{BTreeMap, HashSet};
+use std::time::Duration;
 
 use futures::future::try_join_all;
 use pando_engine::read;
 use pando_rpc::time_scale::session_ttl;
 use pando_types::caller::TenantId;
+use pando_types::limits::REPLIES_KEPT_SECONDS;
 use pando_types::request::InodeRange;
-use pando_types::{FeatureLevel, FsError, InodeId, SessionId};
+use pando_types::{Attr, FeatureLevel, FsError, InodeId, SessionId, Timestamp};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -89,12 +92,53 @@ impl Leader {
             }
             Ok(held)
         });
-        let held = held.await?;
+        let mut held = held.await?;
+        held.extend(self.awaiting_silent_writers(&orphans).await?);
         let open = self.last_polls.open_ranges();
         let kept = Vec::from_iter(orphans.extract_if(.., |orphan| held.contains(orphan) || self.is_in(&open, *orphan)));
         // The reports so far lack the client's next session.
         self.open_files.removed(&kept);
         Ok(orphans)
+    }
+
+    /// The orphans with a late removal that a client may have opened before its session expired.
+    async fn awaiting_silent_writers(&self, orphans: &[InodeId]) -> Result<Vec<InodeId>, FsError> {
+        let now = self.replica.clock.now();
+        let removed = self.replica.read(|view| {
+            let mut removed = Vec::new();
+            for orphan in orphans {
+                if read::late_removal(view, *orphan)?.is_some() {
+                    removed.push(read::getattr(view, *orphan)?);
+                }
+            }
+            Ok(removed)
+        });
+        let mut removed = removed.await?;
+        // A large cluster always has a silent client. The ctime is that of the `unlink`.
+        removed.retain(|attr| now < attr.ctime.plus(Duration::from_secs(REPLIES_KEPT_SECONDS)));
+        if removed.is_empty() {
+            return Ok(Vec::new());
+        }
+        let expiries = self.last_expiries(now).await?;
+        let has_silent_client = |attr: &Attr| {
+            let tenants = [TenantId::DEFAULT, self.tenant_of(attr.inode)];
+            tenants.iter().any(|tenant| expiries.get(tenant).is_some_and(|expired| *expired >= attr.ctime))
+        };
+        Ok(removed.into_iter().filter(has_silent_client).map(|attr| attr.inode).collect())
+    }
+
+    /// For each tenant, the latest expiry of a session whose client may come back.
+    async fn last_expiries(&self, now: Timestamp) -> Result<BTreeMap<TenantId, Timestamp>, FsError> {
+        let shard = self.replica.shard;
+        let ended = self.replica.read(|view| read::ended_sessions(view, shard, SessionId(0), usize::MAX)).await?;
+        let mut expiries = BTreeMap::new();
+        for (session, record) in ended {
+            if record.keeps_replies(now) && !self.last_polls.has_given_up(session) {
+                let latest = expiries.entry(TenantId::of(session)).or_insert(record.time);
+                *latest = record.time.max(*latest);
+            }
+        }
+        Ok(expiries)
     }
 
     /// A tenant's client must not be able to keep the files of others.

@@ -14,7 +14,6 @@ mod history;
 mod late_removals;
 mod open_writers;
 mod recent_files;
-mod revocations;
 mod table;
 
 use std::time::Duration;

@@ -136,11 +136,7 @@ fn first_inode(delivery: &Delivery) -> InodeId {
     match delivery.changes.first().map(|delivered| &delivered.change) {
         Some(LocalChange::Create { create, .. }) => create.parent,
         Some(LocalChange::SetAttr { inode, .. }) => *inode,
-        Some(
-            LocalChange::Remove { parent, .. }
-            | LocalChange::RemoveGuarded { parent, .. }
-            | LocalChange::RemoveReplaced { parent, .. },
-        ) => *parent,
+        Some(LocalChange::Remove { parent, .. } | LocalChange::RemoveGuarded { parent, .. }) => *parent,
         Some(LocalChange::Rename { rename, .. }) => rename.parent,
         Some(
             LocalChange::Commit(commit) | LocalChange::CommitLogged(commit, _) | LocalChange::CommitGuarded(commit, ..),

@@ -5,8 +5,8 @@
 use pando_engine::read;
 use pando_types::caller::Caller;
 use pando_types::request::{
-    Answer, CheckUnchanged, Content, CopyBody, FileAccess, GetAttr, InodeRead, InodeRef, LEASED_RANGES_MAX, Located,
-    NameRead, Partial, PinSegments, Query, ReadContent, Response, ReturnWrites, ShareFile, SharedFile,
+    Answer, CheckUnchanged, Content, CopyBody, FileAccess, FileIntent, GetAttr, InodeRead, InodeRef, LEASED_RANGES_MAX,
+    Located, NameRead, Partial, PinSegments, Query, ReadContent, Response, ReturnWrites, ShareFile, SharedFile,
 };
 use pando_types::{
     Attr, Errno, FeatureLevel, FileKind, FsError, InodeId, MapEpoch, RangeSet, Reply, SegmentId, SessionId,
@@ -32,6 +32,9 @@ pub(super) async fn share(
         Sharing::WaitingForStore { ticket, unsaved } => return Ok(SharedFile::WaitingForStore { ticket, unsaved }),
         Sharing::Ready(granted) => granted,
     };
+    if let FileIntent::Write(_) | FileIntent::Append | FileIntent::Claim { .. } = request.intent {
+        leader.undo_late_removal(inode).await?;
+    }
     // Before the read, so that it has all that a writer which has left meanwhile has committed.
     let is_written_elsewhere = leader.has_other_writer(inode, caller.session);
     let query: Query = if request.wants_content { ReadContent { offset: 0 }.into() } else { GetAttr.into() };

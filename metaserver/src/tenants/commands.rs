@@ -157,9 +157,7 @@ fn each_delivered(delivery: &mut Delivery, visit: &mut impl FnMut(&mut InodeId))
             LocalChange::Create { create, inode: _ } => visit(&mut create.parent),
             LocalChange::SetAttr { inode, .. } => visit(inode),
             // The engine refuses these unless the name refers to the inode.
-            LocalChange::Remove { parent, .. }
-            | LocalChange::RemoveGuarded { parent, .. }
-            | LocalChange::RemoveReplaced { parent, .. } => visit(parent),
+            LocalChange::Remove { parent, .. } | LocalChange::RemoveGuarded { parent, .. } => visit(parent),
             LocalChange::Rename { rename, .. } => {
                 [&mut rename.parent, &mut rename.new_parent].into_iter().for_each(&mut *visit)
             }

@@ -25,10 +25,7 @@ const SILENCE: Duration = Duration::from_secs(6);
 pub async fn run_deliveries(job: &Job) {
     in_a_delegation(job).await;
     beside_a_delegation(job).await;
-    // The machine of the last case is silent, so no late unlink works before its session ends.
-    sleep(8 * SILENCE).await;
     before_a_rewrite(job).await;
-    sleep(8 * SILENCE).await;
     beside_a_silent_writer(job).await;
     after_a_common_silence(job).await;
     with_a_reused_name(job).await;
@@ -168,24 +165,54 @@ async fn before_a_rewrite(job: &Job) {
     }
 }
 
+/// How the silent machine has changed the file.
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Unsaved {
+    Write,
+    /// It has no lease.
+    Store,
+    /// Like `Store`, and the first machine has created the name again.
+    StoreBesideNewFile,
+}
+
 /// The machine that writes the unlinked file returns later than the one that has unlinked it. The
-/// longer silence ends both sessions.
+/// longer silences end both sessions, and the longest outlasts the writer's last poll.
 async fn beside_a_silent_writer(job: &Job) {
     let waiting = || MachineOptions { outage_timeout: Some(Duration::MAX), ..MachineOptions::default() };
     let machine = Machine::boot(&job.world, "earlier", waiting()).await;
     let writer = Machine::boot(&job.world, "later", waiting()).await;
     machine.client().enable_async_names();
-    let cases = [(Duration::ZERO, false), (Duration::ZERO, true), (8 * SILENCE, false), (8 * SILENCE, true)];
-    for (silence, changes_leader) in cases {
+    let cases = [
+        (Duration::ZERO, false, 3 * SILENCE),
+        (Duration::ZERO, true, 3 * SILENCE),
+        (8 * SILENCE, false, 3 * SILENCE),
+        (8 * SILENCE, true, 3 * SILENCE),
+        (Duration::ZERO, false, 150 * SILENCE),
+    ];
+    let kinds = [Unsaved::Write, Unsaved::Store, Unsaved::StoreBesideNewFile];
+    for ((silence, changes_leader, delay), unsaved) in cases.into_iter().flat_map(|case| kinds.map(|kind| (case, kind)))
+    {
         let directory = job.new_directory(&machine, job.directories[0]).await.unwrap();
         let inode = create(&machine, directory, "file", NewNode::File).await.unwrap();
-        SimFile::open(&machine, inode, UNSTAGED).await.unwrap().close().await.unwrap();
+        let old = SimFile::open(&machine, inode, UNSTAGED).await.unwrap();
+        old.write(0, b"old").await.unwrap();
+        old.close().await.unwrap();
         sleep(SILENCE).await;
         machine.link.set(LinkState::Down);
         machine.client().unlink(directory, &name("file")).await.unwrap();
+        let mut named = inode;
+        if unsaved == Unsaved::StoreBesideNewFile {
+            named = create(&machine, directory, "file", NewNode::File).await.unwrap();
+        }
         writer.client().lookup(directory, &name("file")).await.unwrap();
         let file = SimFile::open(&writer, inode, UNSTAGED).await.unwrap();
-        file.write(0, b"new").await.unwrap();
+        if unsaved == Unsaved::Write {
+            file.write(0, b"new").await.unwrap();
+        } else {
+            file.read_pages(0, 3).await.unwrap();
+            // The writer returns its lease.
+            read_file(&job.observer, inode).await.unwrap();
+        }
         writer.link.set(LinkState::Down);
         sleep(silence).await;
         if changes_leader {
@@ -193,12 +220,18 @@ async fn beside_a_silent_writer(job: &Job) {
             repair_all(&job.world).await;
         }
         machine.link.set(LinkState::Up);
-        sleep(3 * SILENCE).await;
+        sleep(delay).await;
         writer.link.set(LinkState::Up);
-        file.close().await.unwrap();
+        let stored = if unsaved == Unsaved::Write { Ok(()) } else { file.write_pages(0, b"new").await };
+        let saved = stored.and(file.close().await);
 
+        let case = format!("{silence:?}, {changes_leader}, {delay:?}, {unsaved:?}");
         let found = job.observer.client().lookup(directory, &name("file")).await;
-        assert_eq!(found.map(|attr| attr.size), Ok(3), "{silence:?}, {changes_leader}");
+        assert_eq!(found.map(|attr| attr.inode), Ok(named), "{case}");
+        assert_eq!(saved.is_ok(), named == inode, "{case}");
+        if named == inode {
+            assert_eq!(read_file(&job.observer, inode).await.unwrap(), b"new", "{case}");
+        }
         sleep(SILENCE).await;
     }
 }
@@ -262,10 +295,10 @@ async fn with_a_reused_name(job: &Job) {
         sleep(2 * SILENCE).await;
         other.link.set(LinkState::Up);
 
-        // These two removals are dropped, so their names must not have been given out again.
-        assert_eq!(file.unwrap_err().errno, Errno::EEXIST);
-        assert_eq!(tree.unwrap_err().errno, Errno::EEXIST);
-        assert_eq!(job.observer.client().lookup(directory, &name("unsent")).await.map(|attr| attr.inode), Ok(new));
+        machine.client().sync_directory(directory).await.unwrap();
+        for (text, inode) in [("sent", file.unwrap()), ("tree", tree.unwrap()), ("unsent", new)] {
+            assert_eq!(job.observer.client().lookup(directory, &name(text)).await.map(|attr| attr.inode), Ok(inode));
+        }
         let temporary = job.observer.client().lookup(directory, &name("temporary")).await;
         assert_eq!(temporary.unwrap_err().errno, Errno::ENOENT);
         sleep(SILENCE).await;

@@ -4,8 +4,7 @@
 //! delay or as soon as a caller waits for them.
 //!
 //! Invariants: a crash loses only the latest changes, never one in the middle. No name or attribute
-//! changes locally once the delegation is recalled or has lapsed. No local change needs a removal
-//! that the shard may refuse without a conflict.
+//! changes locally once the delegation is recalled or has lapsed.
 
 use std::collections::{HashMap, VecDeque};
 use std::ops::Range;
@@ -22,7 +21,7 @@ use pando_types::command::{AttrChange, Create, NewNode, Rename};
 use pando_types::delegation::{Delivered, Delivery, LocalChange};
 use pando_types::limits::{CHANGES_PER_DELIVERY_MAX, DELEGATION_TTL_MS, ENTRY_BYTES_MAX, INODES_PER_RESERVE_MAX};
 use pando_types::request::{DirectoryPage, ReadDir};
-use pando_types::{Attr, Errno, FeatureLevel, FileName, FsError, InodeId, Reply, SessionId, Timestamp};
+use pando_types::{Attr, Errno, FileName, FsError, InodeId, Reply, SessionId, Timestamp};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
 
@@ -88,8 +87,6 @@ struct DelegationState {
     moved: VecDeque<(u64, InodeId)>,
     /// For each of them, the number of its last such change.
     last_moves: HashMap<InodeId, u64>,
-    /// The names of the unanswered removals that the shard may refuse, with their change numbers.
-    removed_names: HashMap<(InodeId, FileName), u64>,
     /// The change count at the last check for idleness, and since when it has that value.
     idle_since: (u64, BootInstant),
 }
@@ -122,7 +119,7 @@ pub(crate) enum LocalOutcome<T> {
     Done(T),
     /// Inode ids must be reserved first.
     NeedsIds,
-    /// The outbox must be delivered first: it or the cache is full, or it frees the name.
+    /// The outbox or the cache is full, so the outbox must be delivered first.
     Full,
     /// The caller must deliver the outbox and then send the change to the shard.
     Remote,
@@ -150,7 +147,6 @@ impl HeldDelegation {
             changed_at: Timestamp(0),
             moved: VecDeque::new(),
             last_moves: HashMap::new(),
-            removed_names: HashMap::new(),
             idle_since: (0, begun),
             ids: 0..0,
             outbox: VecDeque::new(),
@@ -239,20 +235,9 @@ impl HeldDelegation {
         if state.outbox.len() >= OUTBOX_MAX {
             return LocalOutcome::Full;
         }
-        if let LocalChange::Rename { rename, .. } = &change
-            && !state.reuse_name(rename.new_parent, &rename.new_name)
-        {
-            return LocalOutcome::Full;
-        }
         let now = state.now();
         if apply(&mut state.tree, now).is_none() {
             return LocalOutcome::Remote;
-        }
-        if let LocalChange::Remove { parent, name, .. } | LocalChange::RemoveGuarded { parent, name, .. } = &change
-            && self.meta.level() >= FeatureLevel::GUARDED_REMOVALS
-        {
-            let number = state.change_count + 1;
-            state.removed_names.insert((*parent, name.clone()), number);
         }
         state.push(now, change, None);
         let number = state.change_count;
@@ -340,9 +325,6 @@ impl HeldDelegation {
         }
         if state.ids.is_empty() {
             return Ok(LocalOutcome::NeedsIds);
-        }
-        if !state.reuse_name(create.parent, &create.name) {
-            return Ok(LocalOutcome::Full);
         }
         let (inode, now) = (InodeId(state.ids.start), state.now());
         let mut create = create.clone();
@@ -531,7 +513,6 @@ impl HeldDelegation {
         }
         state.phase = if last { Phase::Ended } else { state.phase };
         let answered_count = state.answered_count;
-        state.removed_names.retain(|_, number| *number > answered_count);
         state
             .pending_attrs
             .retain(|_, pending_attrs| pending_attrs.last().is_some_and(|(number, _, _)| *number > answered_count));
@@ -641,7 +622,6 @@ impl HeldDelegation {
         }
         state.outbox.shrink_to_fit();
         state.pending_attrs.shrink_to_fit();
-        state.removed_names.shrink_to_fit();
         state.tree.evict(self.root)
     }
 
@@ -680,24 +660,6 @@ impl DelegationState {
         }
         self.outbox.push_back(PendingChange { delivered, answer, senders: CommitSenders::default(), record });
         self.changed_at = time;
-    }
-
-    /// Marks the unsent removal that frees a name. Returns false if the name's removal must be
-    /// answered first: it is sent already, or is that of a directory, whose files may stay.
-    fn reuse_name(&mut self, parent: InodeId, name: &FileName) -> bool {
-        if self.removed_names.is_empty() {
-            return true;
-        }
-        let key = (parent, name.clone());
-        let Some(&number) = self.removed_names.get(&key) else { return true };
-        let first_unsent = self.change_count + 1 - self.outbox.len() as u64;
-        let Some(index) = number.checked_sub(first_unsent) else { return false };
-        let PendingChange { delivered, record, .. } = &mut self.outbox[index as usize];
-        let LocalChange::RemoveGuarded { inode, version, .. } = delivered.change else { return false };
-        delivered.change = LocalChange::RemoveReplaced { parent, name: name.clone(), inode, version };
-        self.mount_state.save(record, || UndeliveredChange { root: self.root, number, delivered: delivered.clone() });
-        self.removed_names.remove(&key);
-        true
     }
 
     fn is_delivered(&self) -> bool {

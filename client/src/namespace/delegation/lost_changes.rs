@@ -134,9 +134,7 @@ pub(super) fn affected_inodes(change: &LocalChange) -> [Option<Affected>; 2] {
             [Some(Affected::Created(*inode)), Some(Affected::ParentOfCreated(create.parent))]
         }
         LocalChange::SetAttr { inode, .. } => [changed(inode), None],
-        LocalChange::Remove { parent, .. }
-        | LocalChange::RemoveGuarded { parent, .. }
-        | LocalChange::RemoveReplaced { parent, .. } => [changed(parent), None],
+        LocalChange::Remove { parent, .. } | LocalChange::RemoveGuarded { parent, .. } => [changed(parent), None],
         LocalChange::Rename { rename, .. } => [changed(&rename.parent), changed(&rename.new_parent)],
         LocalChange::Commit(_) | LocalChange::CommitLogged(..) | LocalChange::CommitGuarded(..) => [None, None],
     }

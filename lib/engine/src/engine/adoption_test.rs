@@ -1,11 +1,12 @@
 //! Delegations of existing directories, and removals and renames in deliveries.
 
-use pando_types::command::{AttrChange, Rename, RenameMode, XattrMode};
+use pando_types::command::{AttrChange, CloneRange, FileCommit, Rename, RenameMode, XattrMode};
 use pando_types::delegation::{Delivered, LocalChange};
+use pando_types::limits::{EXTENTS_PER_COMMIT_MAX, EXTENTS_PER_RECLAIM_MAX};
 use pando_types::{Command, Errno, InodeId, Reply, Timestamp};
 
 use super::delegation_test::{deliver, other};
-use super::harness_test::{ROOT, World, name, xname};
+use super::harness_test::{ROOT, World, name, no_change, xname};
 
 fn delivered(change: LocalChange) -> Delivered {
     Delivered { time: Timestamp(0), change }
@@ -73,8 +74,7 @@ fn late_delivery_never_removes_or_replaces_a_file_that_somebody_else_made() {
 
 #[test]
 fn guarded_removal_spares_a_changed_file_only_after_a_revocation() {
-    let cases = [(false, true), (true, false), (true, true)];
-    for ((is_revoked, is_changed), is_replaced) in cases.into_iter().flat_map(|case| [(case, false), (case, true)]) {
+    for (is_revoked, is_changed) in [(false, true), (true, false), (true, true)] {
         let mut world = World::new();
         let parent = world.dir(ROOT, "d");
         let inode = world.file(parent, "a");
@@ -87,12 +87,8 @@ fn guarded_removal_spares_a_changed_file_only_after_a_revocation() {
             world.write_inline(inode, b"new");
         }
 
-        let removal = if is_replaced {
-            LocalChange::RemoveReplaced { parent, name: name("a"), inode, version }
-        } else {
-            LocalChange::RemoveGuarded { parent, name: name("a"), inode, version }
-        };
-        let reply = deliver(&mut world, parent, vec![delivered(removal)], true);
+        let removal = delivered(LocalChange::RemoveGuarded { parent, name: name("a"), inode, version });
+        let reply = deliver(&mut world, parent, vec![removal], true);
 
         let is_spared = is_revoked && is_changed;
         let expected = if is_spared { Reply::Refused(Errno::ESTALE) } else { Reply::Done };
@@ -100,6 +96,56 @@ fn guarded_removal_spares_a_changed_file_only_after_a_revocation() {
         assert_eq!(world.lookup(parent, "a").is_some(), is_spared);
         world.fsck();
     }
+}
+
+/// Returns a directory, and a file that has lost its name `a` there by a late removal.
+fn remove_late(world: &mut World, ranges: &[(u64, u64)]) -> (InodeId, InodeId) {
+    let parent = world.dir(ROOT, "d");
+    let inode = world.file(parent, "a");
+    for part in ranges.chunks(EXTENTS_PER_COMMIT_MAX) {
+        world.write(inode, part);
+    }
+    let version = world.attr(inode).unwrap().version;
+    world.run(Command::Adopt { directory: parent });
+    world.lead(Command::Revoke { directory: parent, holder: world.session });
+    let removal = delivered(LocalChange::RemoveGuarded { parent, name: name("a"), inode, version });
+    assert_eq!(deliver(world, parent, vec![removal], true), Reply::Delivered(vec![Reply::Done]));
+    assert_eq!(world.lookup(parent, "a"), None);
+    world.fsck();
+    (parent, inode)
+}
+
+#[test]
+fn file_with_a_late_removal_changes_only_after_the_leader_has_linked_it_again() {
+    let mut world = World::new();
+    let (parent, inode) = remove_late(&mut world, &[]);
+    let link = |text| Command::LinkOrphan { inode, parent, name: name(text) };
+    let extension = FileCommit { size: 3, ..no_change(inode) };
+    assert_eq!(world.commit(vec![extension], Vec::new()), Reply::Committed(vec![Err(Errno::ENOENT)]));
+    assert_eq!(world.setattr(inode, AttrChange::default(), Some(3)), Err(Errno::ENOENT));
+    let from = world.file(parent, "source");
+    world.write(from, &[(0, 3)]);
+    let range = CloneRange { from, from_offset: 0, to: inode, to_offset: 0, length: 3 };
+    assert_eq!(world.run(Command::CloneRange(range)), Reply::Refused(Errno::ENOENT));
+    assert_eq!(world.run(link("a")), Reply::Refused(Errno::ENOENT));
+    assert_eq!(world.lead(link("b")), Reply::Refused(Errno::ENOENT));
+
+    assert!(matches!(world.lead(link("a")), Reply::Inode(attr) if attr.nlink == 1));
+    assert_eq!(world.write_inline(inode, b"new").size, 3);
+    assert_eq!(world.lookup(parent, "a"), Some(inode));
+    world.fsck();
+}
+
+#[test]
+fn late_removal_is_not_undone_after_a_partial_reclaim() {
+    let mut world = World::new();
+    let ranges = Vec::from_iter((0..=EXTENTS_PER_RECLAIM_MAX as u64).map(|index| (2 * index, 1)));
+    let (parent, inode) = remove_late(&mut world, &ranges);
+    assert_eq!(world.lead(Command::Reclaim { inodes: vec![inode] }), Reply::Reclaimed { inodes: 0 });
+
+    assert_eq!(world.lead(Command::LinkOrphan { inode, parent, name: name("a") }), Reply::Refused(Errno::ENOENT));
+    assert_eq!(world.setattr(inode, AttrChange::default(), Some(3)), Err(Errno::ENOENT));
+    world.fsck();
 }
 
 #[test]

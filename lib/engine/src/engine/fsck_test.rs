@@ -164,7 +164,10 @@ fn damaged_orphans_are_reported() {
     broken("no links and no orphan record", |s| s.delete(orphan::key(s.orphan)));
     broken("missing in the index", |s| s.delete(orphan::index_key(s.world.session, s.orphan)));
     broken("has 1 links", |s| {
-        s.put(orphan::key(s.big), Orphan { holder: SessionId(0), birth: Generation::FIRST }.encode());
+        s.put(
+            orphan::key(s.big),
+            Orphan { holder: SessionId(0), birth: Generation::FIRST, late_removal: None }.encode(),
+        );
     });
     broken("has no inode", |s| s.delete(inode::key(s.orphan)));
     broken("which it does not hold", |s| s.put(orphan::index_key(SessionId(0), s.big), orphan::index_value()));

@@ -11,7 +11,7 @@ use pando_types::{Errno, Extent, FileKind, Generation, InodeId, ProjectId, Reply
 
 use super::names::{self, DentryPosition};
 use super::quota::Growth;
-use super::{OpError, commit, damage, extents, segments, setattr, xattr};
+use super::{OpError, commit, damage, extents, late_removal, segments, setattr, xattr};
 use crate::error::EngineError;
 use crate::keys::inode::{self, Head, Inode};
 use crate::keys::{after, xattr as xattrs};
@@ -36,6 +36,7 @@ pub(super) fn clone_range<V: View>(
     if target.kind != FileKind::File || length == 0 || (from == to && snapshot.is_none()) {
         return Err(Errno::EINVAL.into());
     }
+    late_removal::refuse_change(txn, to, &target)?;
     let from_end = from_offset.checked_add(length).ok_or(Errno::EINVAL)?;
     let to_end = to_offset.checked_add(length).filter(|end| *end <= FILE_BYTES_MAX).ok_or(Errno::EFBIG)?;
     let shared = match snapshot {

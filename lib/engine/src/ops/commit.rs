@@ -15,7 +15,7 @@ use pando_types::{Attr, Errno, Extent, FileKind, InodeId, ProjectId, Reply, Segm
 
 use self::growth::Part;
 use super::quota::Growth;
-use super::{OpError, damage, extents, names, segments, setattr};
+use super::{OpError, damage, extents, late_removal, names, segments, setattr};
 use crate::error::EngineError;
 use crate::kv::View;
 use crate::txn::Txn;
@@ -203,6 +203,9 @@ fn commit_file_now<V: View>(txn: &mut Txn<'_, V>, file: &FileCommit, live: &mut 
         FileKind::File => {}
         FileKind::Directory => return Err(Errno::EISDIR.into()),
         _ => return Err(Errno::EINVAL.into()),
+    }
+    if !file.moved {
+        late_removal::refuse_change(txn, id, &old)?;
     }
     if file.base.is_some_and(|base| base != old.version) && !damage::is_only_reported(file, &old) {
         return Err(Errno::EAGAIN.into());

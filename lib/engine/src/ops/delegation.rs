@@ -11,7 +11,9 @@ use pando_types::{Errno, FeatureLevel, FileKind, FileName, InodeId, ProjectId, R
 
 use super::commit::growth::{self, Part};
 use super::names::DentryPosition;
-use super::{OpError, commit, create, logged, names, removed_trees, rename, reservation, setattr, unlink};
+use super::{
+    OpError, commit, create, late_removal, logged, names, removed_trees, rename, reservation, setattr, unlink,
+};
 use crate::error::EngineError;
 use crate::keys::delegation::Delegation;
 use crate::keys::inode::{ADOPTED, DELEGATED, Head, IS_FRAGMENT, IS_FRAGMENTED, Inode};
@@ -170,7 +172,6 @@ fn parts(changes: &[Delivered], mut paid: Reservation) -> impl Iterator<Item = P
         LocalChange::SetAttr { .. }
         | LocalChange::Remove { .. }
         | LocalChange::RemoveGuarded { .. }
-        | LocalChange::RemoveReplaced { .. }
         | LocalChange::Rename { .. } => None,
     })
 }
@@ -184,9 +185,9 @@ fn is_within(directory: InodeId, delivered: &Delivered) -> bool {
             [create.parent.slot(), inode.slot(), children_slot].iter().all(|other| *other == slot)
         }
         LocalChange::SetAttr { inode, .. } => inode.slot() == slot,
-        LocalChange::Remove { parent, inode, .. }
-        | LocalChange::RemoveGuarded { parent, inode, .. }
-        | LocalChange::RemoveReplaced { parent, inode, .. } => parent.slot() == slot && inode.slot() == slot,
+        LocalChange::Remove { parent, inode, .. } | LocalChange::RemoveGuarded { parent, inode, .. } => {
+            parent.slot() == slot && inode.slot() == slot
+        }
         LocalChange::Rename { rename, inode } => {
             [rename.parent, rename.new_parent, *inode].iter().all(|other| other.slot() == slot)
         }
@@ -203,9 +204,9 @@ fn is_locked<V: View>(txn: &Txn<'_, V>, delivered: &Delivered) -> bool {
     let is_held = |inode: InodeId| txn.locks().is_inode_locked(inode) || txn.locks().is_position_locked(inode);
     match &delivered.change {
         LocalChange::Create { create, .. } => locked(create.parent, &create.name),
-        LocalChange::Remove { parent, name, inode }
-        | LocalChange::RemoveGuarded { parent, name, inode, .. }
-        | LocalChange::RemoveReplaced { parent, name, inode, .. } => locked(*parent, name) || is_held(*inode),
+        LocalChange::Remove { parent, name, inode } | LocalChange::RemoveGuarded { parent, name, inode, .. } => {
+            locked(*parent, name) || is_held(*inode)
+        }
         LocalChange::Rename { rename: Rename { parent, name, new_parent, new_name, .. }, inode } => {
             locked(*parent, name) || locked(*new_parent, new_name) || is_held(*inode)
         }
@@ -238,18 +239,17 @@ fn execute<V: View>(
                 None => commit::commit_files(txn, files, guards, holder),
             }
         }
-        LocalChange::RemoveGuarded { inode, version, .. } | LocalChange::RemoveReplaced { inode, version, .. }
-            if is_revoked && has_changed(txn, *inode, *version)? =>
-        {
+        LocalChange::RemoveGuarded { inode, version, .. } if is_revoked && has_changed(txn, *inode, *version)? => {
             Err(Errno::ESTALE.into())
         }
-        LocalChange::Remove { parent, name, inode }
-        | LocalChange::RemoveGuarded { parent, name, inode, .. }
-        | LocalChange::RemoveReplaced { parent, name, inode, .. } => {
+        LocalChange::Remove { parent, name, inode } | LocalChange::RemoveGuarded { parent, name, inode, .. } => {
             match kind_of(txn, *parent, name, *inode)? {
                 // The directory that holds this delivery's delegation must outlive it.
                 FileKind::Directory if load(txn, *inode)?.is_some() => Err(Errno::EBUSY.into()),
                 FileKind::Directory => unlink::rmdir(txn, *parent, name),
+                FileKind::File if is_revoked && matches!(change, LocalChange::RemoveGuarded { .. }) => {
+                    late_removal::unlink(txn, *parent, name, *inode)
+                }
                 _ => unlink::unlink(txn, SessionId::LEADER, *parent, name, None).map(|_| Reply::Done),
             }
         }

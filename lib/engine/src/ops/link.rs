@@ -4,7 +4,7 @@ use pando_types::limits::LINKS_MAX;
 use pando_types::{Errno, FileName, InodeId, Reply, SessionId};
 
 use super::names::{self, DentryPosition};
-use super::{OpError, border, damage, orphan};
+use super::{OpError, border, damage, late_removal, orphan};
 use crate::kv::View;
 use crate::txn::Txn;
 
@@ -36,8 +36,8 @@ pub(super) fn link<V: View>(
     Ok(Reply::Inode(head.attr(id)))
 }
 
-/// ENOENT (also unless the session holds the orphan), ENOTDIR, EEXIST, EXDEV (another shard has the
-/// inode), EDQUOT, EIO.
+/// A session links an orphan that it holds, and the leader undoes a late removal. ENOENT (also for
+/// any other orphan), ENOTDIR, EEXIST, EXDEV (another shard has the inode), EDQUOT, EIO.
 pub(super) fn link_orphan<V: View>(
     txn: &mut Txn<'_, V>,
     session: SessionId,
@@ -53,9 +53,9 @@ pub(super) fn link_orphan<V: View>(
     if !txn.owns(id.slot()) {
         return Err(Errno::EXDEV.into());
     }
-    // A free orphan may be partly reclaimed.
-    let is_held = orphan::find(txn, id)?.is_some_and(|orphan| orphan.holder == session);
-    if session == SessionId::LEADER || !is_held {
+    let orphan = orphan::find(txn, id)?.filter(|orphan| orphan.holder == session).ok_or(Errno::ENOENT)?;
+    // Any other free orphan may be partly reclaimed.
+    if session == SessionId::LEADER && !late_removal::may_undo(&orphan, parent, name) {
         return Err(Errno::ENOENT.into());
     }
     let head = names::existing_head(txn, id)?;

@@ -6,7 +6,7 @@ use super::commit::guard;
 use super::{OpError, file_lock};
 use crate::effect::Effect;
 use crate::error::{Corrupt, EngineError};
-use crate::keys::orphan::{self, Orphan};
+use crate::keys::orphan::{self, LateRemoval, Orphan};
 use crate::kv::View;
 use crate::txn::Txn;
 
@@ -20,14 +20,14 @@ pub(super) fn orphan_or_remove<V: View>(
     holder: SessionId,
 ) -> Result<bool, EngineError> {
     if holder != SessionId::LEADER {
-        put(txn, id, holder);
+        put(txn, id, holder, None);
         return Ok(true);
     }
     if is_bare(txn, id)? && !txn.keeps_orphans && !txn.has_several_sessions()? && !guard::has_history(txn, id)? {
         file_lock::forget(txn, id)?;
         txn.remove(id)?;
     } else {
-        put(txn, id, SessionId::LEADER);
+        put(txn, id, SessionId::LEADER, None);
         txn.effect(Effect::OrphanFree(id));
     }
     Ok(false)
@@ -39,8 +39,9 @@ fn is_bare<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<bool, EngineErr
     Ok(!inode.has_extents() && inode.head.xattrs == 0)
 }
 
-fn put<V: View>(txn: &mut Txn<'_, V>, id: InodeId, holder: SessionId) {
-    let record = Orphan { holder, birth: txn.generation() };
+/// Writes an orphan record and its index record.
+pub(super) fn put<V: View>(txn: &mut Txn<'_, V>, id: InodeId, holder: SessionId, late_removal: Option<LateRemoval>) {
+    let record = Orphan { holder, birth: txn.generation(), late_removal };
     txn.put(orphan::key(id), record.encode());
     txn.put(orphan::index_key(holder, id), orphan::index_value());
 }

@@ -3,7 +3,7 @@
 use pando_types::limits::{EXTENTS_PER_RECLAIM_MAX, INODES_PER_RECLAIM_MAX};
 use pando_types::{Errno, InodeId, Reply, SessionId};
 
-use super::{OpError, extents, file_lock, orphan, xattr};
+use super::{OpError, extents, file_lock, late_removal, orphan, xattr};
 use crate::effect::Effect;
 use crate::kv::View;
 use crate::txn::Txn;
@@ -25,6 +25,7 @@ pub(super) fn reclaim<V: View>(txn: &mut Txn<'_, V>, inodes: &[InodeId]) -> Resu
         }
         budget -= extents::remove_some(txn, id, budget)?;
         if txn.inode_mut(id)?.has_extents() || !super::commit::guard::forget(txn, id, &mut budget)? {
+            late_removal::note_partial_reclaim(txn, id, record);
             txn.effect(Effect::OrphanFree(id));
             continue;
         }

@@ -5,7 +5,7 @@ use pando_types::command::{AttrChange, SetTime};
 use pando_types::limits::FILE_BYTES_MAX;
 use pando_types::{Errno, FileKind, InodeId, Reply, Timestamp};
 
-use super::{OpError, acl, damage, delegation, extents, fragment, names, xattr};
+use super::{OpError, acl, damage, delegation, extents, fragment, late_removal, names, xattr};
 use crate::error::EngineError;
 use crate::kv::View;
 use crate::txn::Txn;
@@ -36,6 +36,7 @@ pub(super) fn setattr<V: View>(
     delegation::refuse_adopted(txn, id)?;
     let parts = fragment::parts(txn, id, &head)?;
     if let Some(size) = size {
+        late_removal::refuse_change(txn, id, &head)?;
         resize(txn, id, size)?;
         damage::repair(txn, id, [(size, u64::MAX)])?;
     }

@@ -4,7 +4,7 @@ use pando_types::{InodeId, SessionId, ShardId, Timestamp};
 
 use crate::error::ReadError;
 use crate::keys::ended_session::{self, EndedSession};
-use crate::keys::orphan::{self, Orphan};
+use crate::keys::orphan::{self, LateRemoval, Orphan};
 use crate::keys::session;
 use crate::kv::View;
 
@@ -21,4 +21,10 @@ pub fn may_return(view: &impl View, shard: ShardId, session: SessionId, now: Tim
 pub fn orphan_holder(view: &impl View, inode: InodeId) -> Result<Option<SessionId>, ReadError> {
     let Some(value) = view.get(&orphan::key(inode))? else { return Ok(None) };
     Ok(Some(Orphan::decode(&value)?.holder).filter(|holder| *holder != SessionId::LEADER))
+}
+
+/// The late removal of an orphan, if it can still be undone.
+pub fn late_removal(view: &impl View, inode: InodeId) -> Result<Option<LateRemoval>, ReadError> {
+    let Some(value) = view.get(&orphan::key(inode))? else { return Ok(None) };
+    Ok(Orphan::decode(&value)?.late_removal.filter(|removal| removal.is_intact))
 }

@@ -188,9 +188,7 @@ fn changed_locally(change: &LocalChange) -> Vec<InodeId> {
     match change {
         LocalChange::Create { create, .. } => vec![create.parent],
         LocalChange::SetAttr { inode, .. } => vec![*inode],
-        LocalChange::Remove { parent, inode, .. }
-        | LocalChange::RemoveGuarded { parent, inode, .. }
-        | LocalChange::RemoveReplaced { parent, inode, .. } => {
+        LocalChange::Remove { parent, inode, .. } | LocalChange::RemoveGuarded { parent, inode, .. } => {
             vec![*parent, *inode]
         }
         LocalChange::Rename { rename, inode } => vec![rename.parent, rename.new_parent, *inode, EMPTY_DIRECTORIES],

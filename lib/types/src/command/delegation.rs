@@ -56,8 +56,6 @@ pub enum LocalChange {
     CommitGuarded(Commit, Option<LoggedObject>, Vec<Option<WriteGuard>>),
     /// Like `Remove`. Once the delegation is revoked, a file with another version stays: ESTALE.
     RemoveGuarded { parent: InodeId, name: FileName, inode: InodeId, version: u64 },
-    /// Like `RemoveGuarded`, but a later change needs the name. So a doubt does not keep the file.
-    RemoveReplaced { parent: InodeId, name: FileName, inode: InodeId, version: u64 },
 }
 
 impl LocalChange {
@@ -68,7 +66,7 @@ impl LocalChange {
             LocalChange::Remove { .. } | LocalChange::Rename { .. } => FeatureLevel::ADOPTION,
             LocalChange::CommitLogged(..) => FeatureLevel::LOGGED_SEGMENTS,
             LocalChange::CommitGuarded(..) => FeatureLevel::WRITE_LEASES,
-            LocalChange::RemoveGuarded { .. } | LocalChange::RemoveReplaced { .. } => FeatureLevel::GUARDED_REMOVALS,
+            LocalChange::RemoveGuarded { .. } => FeatureLevel::GUARDED_REMOVALS,
         }
     }
 
@@ -79,10 +77,7 @@ impl LocalChange {
             | LocalChange::CommitLogged(commit, _)
             | LocalChange::CommitGuarded(commit, ..) => Some(commit),
             LocalChange::Create { .. } | LocalChange::SetAttr { .. } => None,
-            LocalChange::Remove { .. }
-            | LocalChange::RemoveGuarded { .. }
-            | LocalChange::RemoveReplaced { .. }
-            | LocalChange::Rename { .. } => None,
+            LocalChange::Remove { .. } | LocalChange::RemoveGuarded { .. } | LocalChange::Rename { .. } => None,
         }
     }
 }

@@ -50,9 +50,7 @@ impl Delivered {
                 let object = object.as_ref().map_or(0, |object| bytes(&object.0));
                 commit(files) + object + NUMBER_BYTES * (1 + 2 * guards.len())
             }
-            LocalChange::Remove { name, .. }
-            | LocalChange::RemoveGuarded { name, .. }
-            | LocalChange::RemoveReplaced { name, .. } => name.as_bytes().len(),
+            LocalChange::Remove { name, .. } | LocalChange::RemoveGuarded { name, .. } => name.as_bytes().len(),
             LocalChange::Rename { rename, .. } => rename.name.as_bytes().len() + rename.new_name.as_bytes().len(),
         };
         DELIVERED_BYTES + variable

@@ -65,10 +65,7 @@ fn delivery(delivery: &Delivery, session: SessionId) -> Result<(), Errno> {
         LocalChange::CommitLogged(files, object) | LocalChange::CommitGuarded(files, Some(object), _) => {
             object.segment_in(files).and_then(|_| commit(files, session))
         }
-        LocalChange::Remove { .. }
-        | LocalChange::RemoveGuarded { .. }
-        | LocalChange::RemoveReplaced { .. }
-        | LocalChange::Rename { .. } => Ok(()),
+        LocalChange::Remove { .. } | LocalChange::RemoveGuarded { .. } | LocalChange::Rename { .. } => Ok(()),
     })
 }
 

@@ -124,6 +124,7 @@ formats! {
     }
     Orphan "orphan record" {
         1, level 1, since (0, 1, 0), ALWAYS, b"\x01\x03\0\0\0\0\0\0\0\x04\0\0\0\0\0\0\0";
+        2, level 4, since (0, 4, 0), ALWAYS, b"\x02\0\0\0\0\0\0\0\0\x04\0\0\0\0\0\0\0\x01\x05\0\0\0\0\0\0\0a";
     }
     OrphanIndex "orphan index record" {
         1, level 1, since (0, 1, 0), ALWAYS, b"\x01";

@@ -103,9 +103,7 @@ pub(super) fn relinked(view: &AnyView<'_>, slots: &Slots, command: &Command) -> 
         Command::Deliver(delivery) => {
             for Delivered { change, .. } in &delivery.changes {
                 match change {
-                    LocalChange::Remove { inode, .. }
-                    | LocalChange::RemoveGuarded { inode, .. }
-                    | LocalChange::RemoveReplaced { inode, .. } => files.push(*inode),
+                    LocalChange::Remove { inode, .. } | LocalChange::RemoveGuarded { inode, .. } => files.push(*inode),
                     LocalChange::Rename { rename, inode } => {
                         files.extend(file(rename.new_parent, &rename.new_name).into_iter().chain([*inode]));
                     }
@@ -204,9 +202,9 @@ fn delivered(changes: &[Delivered]) -> Touched {
         match change {
             LocalChange::Create { create, .. } => touched.directories.push(create.parent),
             LocalChange::SetAttr { inode, .. } => touched.files.push(*inode),
-            LocalChange::Remove { parent, inode, .. }
-            | LocalChange::RemoveGuarded { parent, inode, .. }
-            | LocalChange::RemoveReplaced { parent, inode, .. } => touched.directories.extend([*parent, *inode]),
+            LocalChange::Remove { parent, inode, .. } | LocalChange::RemoveGuarded { parent, inode, .. } => {
+                touched.directories.extend([*parent, *inode])
+            }
             LocalChange::Rename { rename, .. } => touched.directories.extend([rename.parent, rename.new_parent]),
             LocalChange::Commit(commit)
             | LocalChange::CommitLogged(commit, _)

@@ -43,6 +43,16 @@ fn content_changes(command: &Command) -> Vec<ContentChange> {
     }
 }
 
+/// The files whose content a command changes.
+pub(super) fn changed_files(command: &Command) -> Vec<InodeId> {
+    match command {
+        Command::Commit(commit) | Command::CommitLogged(commit, _) | Command::CommitGuarded(commit, ..) => {
+            commit.files.iter().filter(|file| !file.moved).map(|file| file.inode).collect()
+        }
+        _ => content_changes(command).into_iter().map(|change| change.inode).collect(),
+    }
+}
+
 impl Leader {
     /// Recalls the write leases that a command would pass, unless its sender has them. Keep the
     /// result until the command is applied.

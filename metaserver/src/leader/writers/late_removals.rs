@@ -1,21 +1,23 @@
 //! Keeps a file that a client is writing from the late `unlink` of another one.
 //!
+//! A known writer makes that `unlink` fail. One that could not be asked gets the name back when it
+//! returns, if the name is still free.
 //! Not here: changes that are committed already, which the engine finds by the file's version.
 
-use std::collections::BTreeSet;
-
 use futures::future::join_all;
+use pando_engine::keys::orphan::LateRemoval;
 use pando_engine::{Kv, ReadError, read};
-use pando_types::caller::TenantId;
 use pando_types::command::delegation::LocalChange;
 use pando_types::holdings::SlotMask;
 use pando_types::request::RecallNeed;
-use pando_types::{Command, Errno, FileKind, FileRange, FsError, InodeId, SessionId, Timestamp};
+use pando_types::{Command, Errno, FileKind, FileRange, FsError, InodeId, Reply, SessionId};
+use tracing::{info, warn};
 
 use super::QueuedRequest;
+use super::changes::changed_files;
 use super::file::WaiterRole;
-use super::open_writers::OpenForWriting;
 use crate::leader::Leader;
+use crate::leader::change::final_reply;
 
 /// No file has this version, so the engine refuses a removal that expects it.
 const NO_VERSION: u64 = 0;
@@ -24,29 +26,16 @@ const NO_VERSION: u64 = 0;
 struct Removal<'a> {
     inode: InodeId,
     version: &'a mut u64,
-    /// Its client's new file would be lost with it, so only a known writer keeps the old one.
-    is_replaced: bool,
 }
 
 fn removal_in(change: &mut LocalChange) -> Option<Removal<'_>> {
     match change {
-        LocalChange::RemoveGuarded { inode, version, .. } => {
-            Some(Removal { inode: *inode, version, is_replaced: false })
-        }
-        LocalChange::RemoveReplaced { inode, version, .. } => {
-            Some(Removal { inode: *inode, version, is_replaced: true })
-        }
+        LocalChange::RemoveGuarded { inode, version, .. } => Some(Removal { inode: *inode, version }),
         _ => None,
     }
 }
 
 impl Leader {
-    /// Call it before a delegation is revoked. Its holder may come back with changes.
-    pub(in crate::leader) fn note_revocation(&self, directory: InodeId, holder: SessionId) {
-        self.note_absent_client(holder, SlotMask::of([directory.slot()]));
-        self.current_writer_table().revocations.note_revocation(directory, holder, self.replica.clock.now());
-    }
-
     /// Makes the removals of a revoked delegation fail for the files that others are writing. Keep
     /// the result until the delivery is applied: no lease on the other files is granted meanwhile.
     pub(crate) async fn guard_late_removals(
@@ -54,11 +43,7 @@ impl Leader {
         command: &mut Command,
         session: SessionId,
     ) -> Result<Vec<QueuedRequest<'_>>, FsError> {
-        if let Command::ResumeDelegation { directory } = command {
-            self.note_resumption(*directory);
-        }
         let Command::Deliver(delivery) = command else { return Ok(Vec::new()) };
-        let Some(since) = delivery.changes.first().map(|delivered| delivered.time) else { return Ok(Vec::new()) };
         let removals = delivery.changes.iter_mut().filter_map(|delivered| removal_in(&mut delivered.change));
         let mut removals = Vec::from_iter(removals);
         if removals.is_empty() || read::is_delegated_to(&self.replica.kv.view(), delivery.directory, session) {
@@ -69,14 +54,9 @@ impl Leader {
         self.wait_for_claims(session, SlotMask::of([delivery.directory.slot()])).await?;
         let files = Vec::from_iter(removals.iter().map(|removal| removal.inode));
         let open = Box::pin(self.open_for_writing(&files, session)).await?;
-        // After the questions, because a session can expire during them.
-        let silent = Box::pin(self.tenants_of_silent_clients(delivery.directory, since)).await?;
         let mut guards = Vec::new();
-        for Removal { inode, version, is_replaced } in removals {
-            let answer = open.get(&inode).copied().unwrap_or(OpenForWriting::No);
-            let has_silent_client = silent.contains(&TenantId::DEFAULT) || silent.contains(&self.tenant_of(inode));
-            let is_in_doubt = answer == OpenForWriting::Unknown || has_silent_client;
-            if answer == OpenForWriting::Yes || (is_in_doubt && !is_replaced) {
+        for Removal { inode, version } in removals {
+            if open.contains(&inode) {
                 *version = NO_VERSION;
             } else {
                 guards.push(self.guard_removal(inode, version, session));
@@ -92,28 +72,6 @@ impl Leader {
         }
     }
 
-    fn note_resumption(&self, directory: InodeId) {
-        if let Ok(Some(delegation)) = read::delegation(&self.replica.kv.view(), directory) {
-            self.current_writer_table().revocations.note_resumption(directory, delegation.holder);
-        }
-    }
-
-    /// The tenants with a client that may have opened the directory's files, but cannot be asked,
-    /// because its session has expired at `since` or later.
-    async fn tenants_of_silent_clients(
-        &self,
-        directory: InodeId,
-        since: Timestamp,
-    ) -> Result<BTreeSet<TenantId>, FsError> {
-        let shard = self.replica.shard;
-        let mut ended = self.replica.read(|view| read::ended_sessions(view, shard, SessionId(0), usize::MAX)).await?;
-        let now = self.replica.clock.now();
-        ended.retain(|(_, record)| record.time >= since && record.keeps_replies(now));
-        let table = self.current_writer_table();
-        ended.retain(|(session, record)| table.revocations.may_have_seen(directory, *session, record.time));
-        Ok(ended.into_iter().map(|(session, _)| TenantId::of(session)).collect())
-    }
-
     async fn guard_removal(&self, inode: InodeId, version: &mut u64, session: SessionId) -> Option<QueuedRequest<'_>> {
         let call = self.begin_call(inode, session, None);
         // A holder without changes returns its lease. One that does not answer may have some.
@@ -127,5 +85,28 @@ impl Leader {
         }
         writers.start_change(&queued.waiter);
         Some(queued)
+    }
+
+    /// Undoes the late removals of the files whose content a command changes.
+    pub(crate) async fn undo_late_removals(&self, command: &Command) -> Result<(), FsError> {
+        for inode in changed_files(command) {
+            self.undo_late_removal(inode).await?;
+        }
+        Ok(())
+    }
+
+    /// Gives a file the name that a late removal has taken. If that is impossible, the engine
+    /// refuses each change of the file.
+    pub(crate) async fn undo_late_removal(&self, inode: InodeId) -> Result<(), FsError> {
+        let removal = read::late_removal(&self.replica.kv.view(), inode);
+        let Some(LateRemoval { parent, name, .. }) = removal.map_err(|error| self.replica.read_error(error))? else {
+            return Ok(());
+        };
+        let shard = self.replica.shard;
+        match final_reply(Box::pin(self.propose_part(Command::LinkOrphan { inode, parent, name })).await?)? {
+            Reply::Inode(_) => info!(%shard, %inode, "undid a late removal, because another client writes the file"),
+            reply => warn!(%shard, %inode, ?reply, "a client writes a file whose late removal cannot be undone"),
+        }
+        Ok(())
     }
 }

@@ -3,9 +3,9 @@
 //!
 //! The question is a recall that names no grant. It is not sent to a client whose next poll lists
 //! no open file in that range.
-//! Invariant: a client with a session may be a writer unless it has said that it is none.
+//! Not here: the writers that do not answer (`late_removals.rs`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -26,15 +26,6 @@ pub(super) const NO_GRANT: u64 = 0;
 const ASK_TIME_MAX: Duration = Duration::from_secs(2);
 /// How often a request checks whether a client's new summary has come.
 const SUMMARY_INTERVAL: Duration = Duration::from_millis(20);
-
-/// Whether a client has a file open for writing.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum OpenForWriting {
-    No,
-    /// The client has not answered.
-    Unknown,
-    Yes,
-}
 
 /// The questions that wait for a poll or an answer, by client.
 #[derive(Default)]
@@ -79,22 +70,17 @@ impl Questions {
 }
 
 impl Leader {
-    /// Asks the clients other than `session`. The result lacks the files that no poll lists.
+    /// The files that a client other than `session` says it has open for writing.
     pub(super) async fn open_for_writing(
         &self,
         files: &[InodeId],
         session: SessionId,
-    ) -> Result<BTreeMap<InodeId, OpenForWriting>, FsError> {
+    ) -> Result<BTreeSet<InodeId>, FsError> {
         let clients = self.client_sessions().await?;
         let others = clients.into_iter().filter(|client| *client != session && self.may_poll(*client));
         let deadline = Instant::now() + ASK_TIME_MAX;
         let answers = join_all(others.map(|client| self.open_for_writing_by(client, files, deadline))).await;
-        let mut open = BTreeMap::new();
-        for (file, answer) in answers.into_iter().flatten() {
-            let known = open.entry(file).or_insert(answer);
-            *known = answer.max(*known);
-        }
-        Ok(open)
+        Ok(answers.into_iter().flatten().collect())
     }
 
     /// A session that is renewed without polls has no open files.
@@ -107,12 +93,7 @@ impl Leader {
         }
     }
 
-    async fn open_for_writing_by(
-        &self,
-        client: SessionId,
-        files: &[InodeId],
-        deadline: Instant,
-    ) -> Vec<(InodeId, OpenForWriting)> {
+    async fn open_for_writing_by(&self, client: SessionId, files: &[InodeId], deadline: Instant) -> Vec<InodeId> {
         let mut suspects = files.to_vec();
         if self.wait_for_summary(client, deadline).await {
             self.clients.with_queue(client, |queue| suspects.retain(|file| queue.may_have_open(*file)));
@@ -120,8 +101,8 @@ impl Leader {
         // A tenant's client must neither hear of the files of others, nor be able to keep them.
         let tenant = TenantId::of(client);
         suspects.retain(|file| tenant == TenantId::DEFAULT || tenant == self.tenant_of(*file));
-        let ask = |file| async move { (file, self.ask_for_writer(client, file, deadline).await) };
-        join_all(suspects.into_iter().map(ask)).await
+        let ask = |file| async move { self.ask_for_writer(client, file, deadline).await.then_some(file) };
+        join_all(suspects.into_iter().map(ask)).await.into_iter().flatten().collect()
     }
 
     /// Returns whether a new poll has come in time.
@@ -140,11 +121,8 @@ impl Leader {
         true
     }
 
-    async fn ask_for_writer(&self, client: SessionId, inode: InodeId, deadline: Instant) -> OpenForWriting {
-        while self.is_live(client).await != Ok(false) {
-            if Instant::now() >= deadline {
-                return OpenForWriting::Unknown;
-            }
+    async fn ask_for_writer(&self, client: SessionId, inode: InodeId, deadline: Instant) -> bool {
+        while Instant::now() < deadline && self.is_live(client).await != Ok(false) {
             let (has_writer, answer) = oneshot::channel();
             {
                 let mut table = self.current_writer_table();
@@ -155,9 +133,9 @@ impl Leader {
             // The question or its answer can get lost.
             let repeat_at = deadline.min(Instant::now() + ASK_TIME_MAX / 2);
             if let Ok(Ok(has_writer)) = tokio::time::timeout_at(repeat_at, answer).await {
-                return if has_writer { OpenForWriting::Yes } else { OpenForWriting::No };
+                return has_writer;
             }
         }
-        OpenForWriting::No
+        false
     }
 }

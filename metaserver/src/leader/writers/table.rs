@@ -17,7 +17,6 @@ use super::absent_clients::AbsentClients;
 use super::file::{FileWriters, RECENT_TIME};
 use super::open_writers::Questions;
 use super::recent_files::RecentFiles;
-use super::revocations::Revocations;
 use crate::leader::OpenSummary;
 use crate::leader::clients::{POLL_TTL, RECONNECT_TIME_MAX, SILENT_TIME_MAX};
 
@@ -41,7 +40,6 @@ pub(super) struct WriterTable {
     pub shared: RecentFiles,
     pub questions: Questions,
     pub absent: AbsentClients,
-    pub revocations: Revocations,
     /// The files that are kept only for their recent writer, oldest first.
     idle: VecDeque<(Instant, InodeId)>,
     swept: Option<Instant>,

@@ -31,9 +31,7 @@ fn as_command(change: &LocalChange) -> Command {
         LocalChange::Commit(commit) => Command::Commit(commit),
         LocalChange::CommitLogged(commit, object) => Command::CommitLogged(commit, object),
         LocalChange::CommitGuarded(commit, object, guards) => Command::CommitGuarded(commit, object, guards),
-        LocalChange::Remove { parent, name, inode }
-        | LocalChange::RemoveGuarded { parent, name, inode, .. }
-        | LocalChange::RemoveReplaced { parent, name, inode, .. } => {
+        LocalChange::Remove { parent, name, inode } | LocalChange::RemoveGuarded { parent, name, inode, .. } => {
             Command::Unlink { parent, name, unheld: Some(inode) }
         }
         LocalChange::Rename { rename, .. } => Command::Rename(rename),
