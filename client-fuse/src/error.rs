@@ -46,6 +46,12 @@ pub enum MountError {
         /// The mount point.
         path: PathBuf,
     },
+    /// The mount's processes were killed, and this user cannot end its connection.
+    #[error("{path} hangs, because its processes were killed; ask root to run `umount -f` on it")]
+    Hanging {
+        /// The mount point.
+        path: PathBuf,
+    },
     /// The mount point cannot be read.
     #[error("cannot look into {path}: {source}; check its permissions")]
     Unreadable {

@@ -198,11 +198,12 @@ fn connect_device(
 ) -> io::Result<Arc<File>> {
     let device = File::from(session.as_fd().try_clone_to_owned()?);
     let shared = Arc::new(device.try_clone()?);
+    let device_number = connection.device_number.clone().unwrap_or_default();
     let mut waiting_threads = None;
     if adapter.fs.client().mount_state().is_enabled() {
-        waiting_threads = Some(WaitingThreads::start([session.as_fd().as_raw_fd(), device.as_raw_fd()])?);
+        let name = mount_table::notification_thread(&device_number);
+        waiting_threads = Some(WaitingThreads::start(name, [session.as_fd().as_raw_fd(), device.as_raw_fd()])?);
     }
-    let device_number = connection.device_number.clone().unwrap_or_default();
     let own_mount = OwnMount { point: point.to_owned(), device_number };
     let notifier =
         DeviceNotifier { notifier: session.notifier(), device, root: connection.root, own_mount, waiting_threads };

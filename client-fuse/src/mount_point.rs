@@ -3,7 +3,9 @@
 //! Not here: the FUSE session (`mount.rs`) and the list of mounts (`mount_table.rs`).
 //! Invariant: without an explicit request, only dead Pando mounts are detached.
 
-use std::io;
+use std::fs::File;
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -13,7 +15,7 @@ use nix::mount::{MntFlags, umount2};
 use nix::sys::statvfs::statvfs;
 
 use crate::error::MountError;
-use crate::mount_table;
+use crate::mount_table::{self, Mount};
 
 /// Several crashes can leave dead mounts on top of each other. At most this many are freed.
 const DEAD_MOUNTS_MAX: usize = 16;
@@ -62,6 +64,21 @@ pub fn free_dead(path: &Path) -> Result<usize, MountError> {
         };
     }
     Err(dead_mount("has too many dead mounts"))
+}
+
+/// Aborts the FUSE connection of a mount, so that all its calls fail. The mount stays.
+pub fn abort(mount: &Mount) -> Result<(), MountError> {
+    let minor = mount.device.rsplit(':').next().unwrap_or_default();
+    let control = File::options().write(true).open(format!("/sys/fs/fuse/connections/{minor}/abort"));
+    if control.and_then(|mut control| control.write_all(b"1")).is_ok() {
+        return Ok(());
+    }
+    // Without that control file system only root can do it. The open root keeps the mount busy.
+    let _root = File::options().read(true).custom_flags(libc::O_PATH).open(&mount.point);
+    match umount2(&mount.point, MntFlags::UMOUNT_NOFOLLOW | MntFlags::MNT_FORCE) {
+        Ok(()) | Err(Errno::EBUSY) => Ok(()),
+        Err(_) => Err(MountError::Hanging { path: mount.point.clone() }),
+    }
 }
 
 /// Frees an [`absolute`] path of dead mounts and checks that it is an empty directory.

@@ -41,6 +41,11 @@ impl Mount {
     pub fn session_thread(&self) -> String {
         if self.named_process().is_some() { "pando-fuse".into() } else { session_thread(&self.device) }
     }
+
+    /// The name of the worker's threads that can outlive it, because they wait in the kernel.
+    pub fn notification_thread(&self) -> String {
+        notification_thread(&self.device)
+    }
 }
 
 /// The name of the thread that serves the mount with this device number. It identifies the process
@@ -48,6 +53,10 @@ impl Mount {
 /// fits the 15 bytes that Linux allows.
 pub(crate) fn session_thread(device: &str) -> String {
     format!("pando@{device}")
+}
+
+pub(crate) fn notification_thread(device: &str) -> String {
+    format!("pando!{device}")
 }
 
 /// The topmost mount at exactly this absolute path. Dead mounts are found too.

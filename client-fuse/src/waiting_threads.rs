@@ -24,13 +24,13 @@ type Work = Box<dyn FnOnce() + Send>;
 pub(crate) struct WaitingThreads(SyncSender<Work>);
 
 impl WaitingThreads {
-    /// `devices` are the descriptors to which notifications are written.
-    pub(crate) fn start(devices: [RawFd; 2]) -> io::Result<WaitingThreads> {
+    /// `devices` are the descriptors to which notifications are written. Each thread gets `name`.
+    pub(crate) fn start(name: String, devices: [RawFd; 2]) -> io::Result<WaitingThreads> {
         // A waker that is dropped there must not be the last owner of the runtime's descriptors.
         std::mem::forget(tokio::runtime::Handle::try_current());
         let (sender, queue) = mpsc::sync_channel::<Work>(QUEUE_MAX);
-        let pool = tokio::runtime::Builder::new_current_thread().thread_name("pando-notify").build()?;
-        std::thread::Builder::new().name("pando-notify".into()).spawn(move || {
+        let pool = tokio::runtime::Builder::new_current_thread().thread_name(&name).build()?;
+        std::thread::Builder::new().name(name).spawn(move || {
             if let Err(error) = kept_descriptors(devices).and_then(leave_descriptor_table) {
                 tracing::error!(%error, "close_range(2) is refused, so this mount may hang after a crash");
             }
@@ -96,7 +96,7 @@ mod tests {
     #[test]
     fn threads_leave_signals_to_those_that_can_handle_them() {
         let (sender, masks) = mpsc::sync_channel(1);
-        let threads = WaitingThreads::start([1, 2]).unwrap();
+        let threads = WaitingThreads::start("test".into(), [1, 2]).unwrap();
         threads.spawn(Box::new(move || sender.send(SigSet::thread_get_mask().unwrap()).unwrap()));
         let mask = masks.recv().unwrap();
         assert!([Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP].into_iter().all(|signal| mask.contains(signal)));
@@ -106,7 +106,7 @@ mod tests {
     fn work_can_be_the_last_owner_of_the_state() {
         let state = pando_client::mount_state::MountState::create().unwrap();
         let (sender, answers) = mpsc::sync_channel(1);
-        let threads = WaitingThreads::start([1, 2]).unwrap();
+        let threads = WaitingThreads::start("test".into(), [1, 2]).unwrap();
         threads.spawn(Box::new(move || sender.send(state.file().unwrap().metadata().is_ok()).unwrap()));
         assert!(answers.recv().unwrap());
     }
@@ -118,7 +118,7 @@ mod tests {
         let mut builder = tokio::runtime::Builder::new_current_thread();
         let runtime = builder.enable_io().on_thread_park(move || drop(alive.clone())).build().unwrap();
         drop(builder);
-        let threads = runtime.block_on(async { WaitingThreads::start([1, 2]).unwrap() });
+        let threads = runtime.block_on(async { WaitingThreads::start("test".into(), [1, 2]).unwrap() });
         let task = runtime.spawn(std::future::poll_fn(|context| std::task::Poll::Ready(context.waker().clone())));
         let waker = runtime.block_on(task).unwrap();
         drop(runtime);

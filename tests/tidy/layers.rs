@@ -55,7 +55,9 @@ pub const LAYERS: &[Layer] = &[
         imports: "client client-fuse insight mount-socket process workflows",
         floors: &[
             "remount replace serve unmount",
-            "copies keeper retry socket worker",
+            "worker",
+            "abandoned",
+            "copies keeper retry socket",
             "daemon processes questions ready target",
             "fstab keeper_link limits reservation settings staging",
         ],

@@ -4,6 +4,7 @@
 //! (`pando_client_fuse`); the mounts of a Kubernetes node (`pando_csi`).
 //! Invariant: users name log targets in `PANDO_LOG`, so a `LOG_TARGET` keeps its released value.
 
+mod abandoned;
 mod copies;
 pub mod daemon;
 pub mod fstab;

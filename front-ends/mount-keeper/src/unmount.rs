@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use anyhow::bail;
 use nix::errno::Errno;
 use nix::sys::statvfs::statvfs;
+use pando_client_fuse::MountError;
 use pando_client_fuse::mount_point::{self, Unmounted};
 use pando_client_fuse::mount_table::{self, Mount};
 use pando_process::output::progress::ProgressLine;
@@ -25,7 +26,7 @@ use self::outage::{MountRoot, SaveState};
 use crate::keeper::control::KeeperConnection;
 use crate::limits::SESSION_END_TIME_MAX;
 use crate::staging::StagingState;
-use crate::{copies, keeper, processes, reservation};
+use crate::{abandoned, copies, keeper, processes, reservation};
 
 /// Interval between checks while waiting.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -36,6 +37,7 @@ const ANSWER_TIME_MAX: Duration = Duration::from_secs(40);
 
 /// Unmounts `mountpoint`. With `force`, detaches it even if it is busy or has unstored data.
 pub fn unmount(mountpoint: &Path, force: bool, time_max: Duration) -> anyhow::Result<()> {
+    abort_if_abandoned(mountpoint, force)?;
     // Resolving the path would block on a hanging mount, so `force` skips it.
     let point = if force { std::path::absolute(mountpoint)? } else { mount_point::absolute(mountpoint)? };
     let mount = match mount_table::at(&point)? {
@@ -100,6 +102,16 @@ pub fn unmount(mountpoint: &Path, force: bool, time_max: Duration) -> anyhow::Re
     match staging.and_then(|staging| staging.fault_after_unmount()) {
         Some(fault) => bail!("{} is unmounted, but {fault}", point.display()),
         None => Ok(()),
+    }
+}
+
+fn abort_if_abandoned(mountpoint: &Path, force: bool) -> Result<(), MountError> {
+    match abandoned::abort(mountpoint) {
+        Err(MountError::Hanging { .. }) if force => {
+            output::report("the mount's processes were killed, and some of its calls may go on waiting");
+            Ok(())
+        }
+        aborted => aborted,
     }
 }
 

@@ -19,6 +19,7 @@ use pando_process::{log, output, systemd};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
+use crate::abandoned;
 use crate::keeper_link::channel::MessageChannel;
 use crate::keeper_link::{
     self, DESCRIPTOR_VARIABLE, IS_TAKING_OVER, KEEPER, KeeperOrder, MOUNT_LOCK, MountDescription, WorkerReport,
@@ -88,6 +89,7 @@ pub fn begin(mountpoint: &Path, settings: &FixedSettings) -> anyhow::Result<(Mou
         MOUNT_LOCK.get_or_init(|| lock);
     }
     let KeeperOrder::Prepare { mount, log, must_check } = order else {
+        abandoned::abort(mountpoint)?;
         return Ok((MountTarget::check(mountpoint)?, None));
     };
     IS_TAKING_OVER.store(true, Ordering::Relaxed);

@@ -34,9 +34,7 @@ impl Process {
 
     /// All visible processes except this one.
     pub fn all() -> impl Iterator<Item = Process> {
-        let (entries, own) = (fs::read_dir("/proc").into_iter().flatten().flatten(), own_pid());
-        let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-        pids.filter(move |pid| Some(*pid) != own).filter_map(Process::find)
+        other_pids().filter_map(Process::find)
     }
 
     /// The processes of user `uid` that have a thread named `thread`.
@@ -44,28 +42,26 @@ impl Process {
         Process::all().filter(move |process| process.uid() == Some(uid) && process.has_thread(thread))
     }
 
+    /// Whether a process of user `uid` has ended, except for a thread named `thread`.
+    pub fn is_any_exiting(uid: u32, thread: &str) -> bool {
+        let mut zombies = other_pids().filter(|pid| status(*pid, "State").as_deref() == Some("Z"));
+        zombies.any(|pid| status(pid, "Uid") == Some(uid.to_string()) && has_thread(pid, thread))
+    }
+
     /// Whether one of its threads has this name.
     pub fn has_thread(&self, name: &str) -> bool {
-        let mut threads = fs::read_dir(format!("/proc/{}/task", self.pid)).into_iter().flatten().flatten();
-        threads.any(|thread| fs::read_to_string(thread.path().join("comm")).is_ok_and(|found| found.trim_end() == name))
+        has_thread(self.pid, name)
     }
 
     /// The real user id.
     fn uid(&self) -> Option<u32> {
-        self.status("Uid")?.parse().ok()
+        status(self.pid, "Uid")?.parse().ok()
     }
 
     /// Whether SIGKILL is pending. Such a process only waits for a call that no signal ends.
     pub fn is_killed(&self) -> bool {
-        let pending = ["SigPnd", "ShdPnd"].map(|field| u64::from_str_radix(&self.status(field)?, 16).ok());
+        let pending = ["SigPnd", "ShdPnd"].map(|field| u64::from_str_radix(&status(self.pid, field)?, 16).ok());
         pending.into_iter().flatten().any(|signals| signals & 1 << (nix::libc::SIGKILL - 1) != 0)
-    }
-
-    /// The first value of a field in `/proc/PID/status`.
-    fn status(&self, field: &str) -> Option<String> {
-        let status = fs::read(format!("/proc/{}/status", self.pid)).ok()?;
-        let status = String::from_utf8_lossy(&status);
-        Some(status.split_once(&format!("\n{field}:"))?.1.split_whitespace().next()?.to_owned())
     }
 
     /// Sends SIGTERM if the process is still running.
@@ -100,6 +96,25 @@ impl Process {
         let uptime: f64 = uptime.split(' ').next()?.parse().ok()?;
         Duration::try_from_secs_f64(uptime - self.started as f64 / TICKS_PER_SECOND as f64).ok()
     }
+}
+
+fn other_pids() -> impl Iterator<Item = u32> {
+    let own = own_pid();
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    pids.filter(move |pid| Some(*pid) != own)
+}
+
+fn has_thread(pid: u32, name: &str) -> bool {
+    let mut threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+    threads.any(|thread| fs::read_to_string(thread.path().join("comm")).is_ok_and(|found| found.trim_end() == name))
+}
+
+/// The first value of a field in `/proc/PID/status`.
+fn status(pid: u32, field: &str) -> Option<String> {
+    let status = fs::read(format!("/proc/{pid}/status")).ok()?;
+    let status = String::from_utf8_lossy(&status);
+    Some(status.split_once(&format!("\n{field}:"))?.1.split_whitespace().next()?.to_owned())
 }
 
 /// The id under which `/proc` shows this process.
