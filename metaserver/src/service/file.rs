@@ -144,14 +144,7 @@ async fn change(node: &LocalNode, caller: &Caller, epoch: MapEpoch, request: App
     }
     envelope.command = envelope.command.at_level(node.cluster.level.present());
     envelope.command = turn::restrict_delegations(turn.as_ref(), envelope.command)?;
-    if removed::is_in_removed_tree(node, &leader.replica, &envelope.command).await? {
-        envelope.command = not_found(&envelope.command)?;
-    }
-    if let Command::Deliver(delivery) = &mut envelope.command
-        && let Some(removed_at) = removed::removal_time(node, &leader.replica, delivery).await?
-    {
-        refuse_creates_after(delivery, removed_at);
-    }
+    refuse_in_removed_tree(node, &leader, &mut envelope.command).await?;
     if let Command::Create(create) | Command::CreateDelegated(create) = &mut envelope.command {
         leader.hot_directories.count_create(create.parent, envelope.op.session);
         if !is_retry && leader.is_name_taken(envelope.op, create).await? {
@@ -256,6 +249,19 @@ async fn list_damaged(node: &LocalNode, caller: &Caller, request: ListDamaged) -
     let leader = node.leader(node.shard_of(request.slot())?)?;
     turn::before_damage_search(&leader, caller, (request.top != InodeId::ROOT).then_some(request.top)).await?;
     damage::list(node, request).await
+}
+
+/// Makes the changes of a removed tree fail with ENOENT.
+async fn refuse_in_removed_tree(node: &LocalNode, leader: &Leader, command: &mut Command) -> Result<(), FsError> {
+    if removed::is_in_removed_tree(node, &leader.replica, command).await? {
+        *command = not_found(command)?;
+    }
+    if let Command::Deliver(delivery) = command
+        && let Some(removed_at) = removed::removal_time(node, &leader.replica, delivery).await?
+    {
+        refuse_creates_after(delivery, removed_at);
+    }
+    Ok(())
 }
 
 /// A command of the same shard that fails with ENOENT. The refusal goes through the log, so that
