@@ -21,7 +21,7 @@ use pando_types::command::{AttrChange, Create, NewNode, Rename};
 use pando_types::delegation::{Delivered, Delivery, LocalChange};
 use pando_types::limits::{CHANGES_PER_DELIVERY_MAX, DELEGATION_TTL_MS, ENTRY_BYTES_MAX, INODES_PER_RESERVE_MAX};
 use pando_types::request::{DirectoryPage, ReadDir};
-use pando_types::{Attr, Errno, FileName, FsError, InodeId, Reply, SessionId, Timestamp};
+use pando_types::{Attr, Errno, FeatureLevel, FileName, FsError, InodeId, Reply, SessionId, Timestamp};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
 
@@ -87,6 +87,9 @@ struct DelegationState {
     moved: VecDeque<(u64, InodeId)>,
     /// For each of them, the number of its last such change.
     last_moves: HashMap<InodeId, u64>,
+    /// The names of the unanswered `rmdir`s, with their change numbers. The shard may refuse one,
+    /// and a whole tree under the same name would be lost with it.
+    removed_directories: HashMap<(InodeId, FileName), u64>,
     /// The change count at the last check for idleness, and since when it has that value.
     idle_since: (u64, BootInstant),
 }
@@ -119,7 +122,7 @@ pub(crate) enum LocalOutcome<T> {
     Done(T),
     /// Inode ids must be reserved first.
     NeedsIds,
-    /// The outbox or the cache is full, so the outbox must be delivered first.
+    /// The outbox must be delivered first: it or the cache is full, or it frees the name.
     Full,
     /// The caller must deliver the outbox and then send the change to the shard.
     Remote,
@@ -147,6 +150,7 @@ impl HeldDelegation {
             changed_at: Timestamp(0),
             moved: VecDeque::new(),
             last_moves: HashMap::new(),
+            removed_directories: HashMap::new(),
             idle_since: (0, begun),
             ids: 0..0,
             outbox: VecDeque::new(),
@@ -235,9 +239,21 @@ impl HeldDelegation {
         if state.outbox.len() >= OUTBOX_MAX {
             return LocalOutcome::Full;
         }
+        if let LocalChange::Rename { rename, .. } = &change
+            && state.awaits_rmdir(rename.new_parent, &rename.new_name)
+        {
+            return LocalOutcome::Full;
+        }
         let now = state.now();
         if apply(&mut state.tree, now).is_none() {
             return LocalOutcome::Remote;
+        }
+        // From this level on, the removal of anything but a directory has a guard.
+        if let LocalChange::Remove { parent, name, .. } = &change
+            && self.meta.level() >= FeatureLevel::GUARDED_REMOVALS
+        {
+            let number = state.change_count + 1;
+            state.removed_directories.insert((*parent, name.clone()), number);
         }
         state.push(now, change, None);
         let number = state.change_count;
@@ -325,6 +341,9 @@ impl HeldDelegation {
         }
         if state.ids.is_empty() {
             return Ok(LocalOutcome::NeedsIds);
+        }
+        if state.awaits_rmdir(create.parent, &create.name) {
+            return Ok(LocalOutcome::Full);
         }
         let (inode, now) = (InodeId(state.ids.start), state.now());
         let mut create = create.clone();
@@ -513,6 +532,7 @@ impl HeldDelegation {
         }
         state.phase = if last { Phase::Ended } else { state.phase };
         let answered_count = state.answered_count;
+        state.removed_directories.retain(|_, number| *number > answered_count);
         state
             .pending_attrs
             .retain(|_, pending_attrs| pending_attrs.last().is_some_and(|(number, _, _)| *number > answered_count));
@@ -622,6 +642,7 @@ impl HeldDelegation {
         }
         state.outbox.shrink_to_fit();
         state.pending_attrs.shrink_to_fit();
+        state.removed_directories.shrink_to_fit();
         state.tree.evict(self.root)
     }
 
@@ -660,6 +681,10 @@ impl DelegationState {
         }
         self.outbox.push_back(PendingChange { delivered, answer, senders: CommitSenders::default(), record });
         self.changed_at = time;
+    }
+
+    fn awaits_rmdir(&self, parent: InodeId, name: &FileName) -> bool {
+        !self.removed_directories.is_empty() && self.removed_directories.contains_key(&(parent, name.clone()))
     }
 
     fn is_delivered(&self) -> bool {

@@ -7,7 +7,7 @@ use std::collections::HashMap;
 
 use pando_metaclient::mount_state::{MountState, Saved, StateKind, StateRecord};
 use pando_types::delegation::LocalChange;
-use pando_types::{FsError, InodeId};
+use pando_types::{Errno, FsError, InodeId};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -72,6 +72,9 @@ impl LostChanges {
 
     /// Records that changes to these inodes are lost.
     pub(super) fn record(&self, inodes: impl IntoIterator<Item = Affected>, error: &FsError) {
+        // Programs take EINVAL from `fsync` to mean that a directory cannot be synced, and go on.
+        let errno = if error.errno == Errno::EINVAL { Errno::EIO } else { error.errno };
+        let error = FsError { errno, ..error.clone() };
         let mut lost = self.inodes.lock();
         let mut is_swept = false;
         for affected in inodes {
@@ -142,8 +145,6 @@ pub(super) fn affected_inodes(change: &LocalChange) -> [Option<Affected>; 2] {
 
 #[cfg(test)]
 mod tests {
-    use pando_types::Errno;
-
     use super::*;
 
     const DIRECTORY: InodeId = InodeId(7);
@@ -174,6 +175,13 @@ mod tests {
         let told = lost_create();
         assert!(told.report(FILE).is_err());
         assert!(told.report_all().is_ok());
+    }
+
+    #[test]
+    fn loss_is_never_reported_as_einval() {
+        let lost = LostChanges::default();
+        lost.record([Affected::Changed(DIRECTORY)], &Errno::EINVAL.into());
+        assert_eq!(lost.report(DIRECTORY).unwrap_err().errno, Errno::EIO);
     }
 
     #[test]
