@@ -4,13 +4,14 @@
 //! a delegation (engine). Invariant: a client gets [`RETURN_TIME_MAX`] to return a directory if it
 //! polls or may have closed files without their data. Any other gets [`POLL_TTL`].
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::hash::Hash;
 use std::time::Duration;
 
 use pando_engine::{Kv, ReadError, read};
 use pando_metrics::Wait;
 use pando_types::caller::Caller;
+use pando_types::delegation::{Delivery, LocalChange};
 use pando_types::holdings::SlotMask;
 use pando_types::{Command, FsError, InodeId, SessionId};
 use parking_lot::Mutex;
@@ -62,6 +63,17 @@ impl<K: Hash + Eq> WaitTimes<K> {
     }
 }
 
+/// The inodes whose names or attributes a change needs, and that may be directories.
+fn possible_directories(change: &LocalChange) -> Vec<InodeId> {
+    match change {
+        LocalChange::Create { create, .. } => vec![create.parent],
+        LocalChange::SetAttr { inode, .. } => vec![*inode],
+        LocalChange::Remove { parent, .. } | LocalChange::RemoveGuarded { parent, .. } => vec![*parent],
+        LocalChange::Rename { rename, .. } => vec![rename.parent, rename.new_parent],
+        LocalChange::Commit(_) | LocalChange::CommitLogged(..) | LocalChange::CommitGuarded(..) => Vec::new(),
+    }
+}
+
 impl Leader {
     /// Whether another client waits for a directory that this session holds.
     pub fn is_returning(&self, holder: SessionId) -> bool {
@@ -77,6 +89,26 @@ impl Leader {
         }
         self.clients.recall_delegation(holder, directory);
         self.delegation_waits.directories.record(directory, Instant::now()) <= RETURN_TIME_MAX
+    }
+
+    /// Recalls the directories of a late delivery that other clients have adopted since the
+    /// revocation. The engine would refuse its changes of them.
+    pub(crate) async fn recall_for_delivery(&self, delivery: &Delivery, session: SessionId) -> Result<(), FsError> {
+        if read::is_delegated_to(&self.replica.kv.view(), delivery.directory, session) {
+            return Ok(());
+        }
+        let inodes = delivery.changes.iter().flat_map(|delivered| possible_directories(&delivered.change));
+        // The engine refuses a delivery that names another slot.
+        let inodes = BTreeSet::from_iter(inodes.filter(|inode| inode.slot() == delivery.directory.slot()));
+        for inode in inodes {
+            let held = read::refuse_delegated(&self.replica.kv.view(), inode, &Caller::LEADER);
+            if let Err(ReadError::Held { directory, holder }) = held
+                && holder != session
+            {
+                Box::pin(self.recall_delegation(directory, holder)).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Waits until `holder` has returned the directory. Revokes the delegation if that takes too

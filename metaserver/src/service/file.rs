@@ -134,6 +134,9 @@ async fn change(node: &LocalNode, caller: &Caller, epoch: MapEpoch, request: App
     let takes_leases = Some(caller.release) >= FeatureLevel::WRITE_LEASES.first_release();
     let _running = leader.recall_for_change(&envelope.command, session, takes_leases).await?;
     leader.undo_late_removals(&envelope.command).await?;
+    if let Command::Deliver(delivery) = &envelope.command {
+        leader.recall_for_delivery(delivery, session).await?;
+    }
     let _removing = leader.guard_late_removals(&mut envelope.command, session).await?;
     let facts = envelope.command.facts();
     let may_cross = facts.may_cross;

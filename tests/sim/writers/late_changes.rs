@@ -29,6 +29,8 @@ pub async fn run_deliveries(job: &Job) {
     beside_a_silent_writer(job).await;
     after_a_common_silence(job).await;
     with_a_reused_name(job).await;
+    with_a_refused_rmdir(job).await;
+    into_an_adopted_directory(job).await;
     of_a_crashed_worker(job).await;
     after_a_forgotten_revocation(job).await;
 }
@@ -301,6 +303,60 @@ async fn with_a_reused_name(job: &Job) {
         }
         let temporary = job.observer.client().lookup(directory, &name("temporary")).await;
         assert_eq!(temporary.unwrap_err().errno, Errno::ENOENT);
+        sleep(SILENCE).await;
+    }
+}
+
+/// The other machine fills the removed directory, so a new one of that name could not be delivered.
+async fn with_a_refused_rmdir(job: &Job) {
+    let waiting = MachineOptions { outage_timeout: Some(Duration::MAX), ..MachineOptions::default() };
+    let machine = Machine::boot(&job.world, "remaking", waiting).await;
+    machine.client().enable_async_names();
+    let directory = job.new_directory(&machine, job.directories[0]).await.unwrap();
+    let node = || NewNode::Directory { slot: directory.slot() };
+    let tree = create(&machine, directory, "tree", node()).await.unwrap();
+    sleep(SILENCE).await;
+    machine.link.set(LinkState::Down);
+    machine.client().rmdir(directory, &name("tree")).await.unwrap();
+    let meanwhile = async {
+        job.machines[1].client().lookup(directory, &name("tree")).await.unwrap();
+        create(&job.machines[1], tree, "added", NewNode::File).await.unwrap();
+        machine.link.set(LinkState::Up);
+    };
+    let (again, ()) = futures::join!(create(&machine, directory, "tree", node()), meanwhile);
+    assert_eq!(again.unwrap_err().errno, Errno::EEXIST);
+}
+
+/// The other machine has got the delegation of a subdirectory, where it uses other names.
+async fn into_an_adopted_directory(job: &Job) {
+    let waiting = || MachineOptions { outage_timeout: Some(Duration::MAX), ..MachineOptions::default() };
+    let machine = Machine::boot(&job.world, "maker", waiting()).await;
+    let other = Machine::boot(&job.world, "adopter", waiting()).await;
+    machine.client().enable_async_names();
+    other.client().enable_async_names();
+    for other_link in [LinkState::Up, LinkState::Down] {
+        let directory = job.new_directory(&machine, job.directories[0]).await.unwrap();
+        let below = create(&machine, directory, "below", NewNode::Directory { slot: directory.slot() }).await.unwrap();
+        create(&machine, below, "old", NewNode::File).await.unwrap();
+        sleep(SILENCE).await;
+        machine.link.set(LinkState::Down);
+        machine.client().unlink(below, &name("old")).await.unwrap();
+        let new = create(&machine, below, "new", NewNode::File).await.unwrap();
+        other.client().lookup(directory, &name("below")).await.unwrap();
+        sleep(SILENCE).await;
+        for index in 0..40 {
+            create(&other, below, &format!("other-{index}"), NewNode::File).await.unwrap();
+        }
+        other.link.set(other_link);
+        machine.link.set(LinkState::Up);
+        machine.client().sync_directory(below).await.unwrap();
+        other.link.set(LinkState::Up);
+        other.client().sync_directory(below).await.unwrap();
+
+        let observer = job.observer.client();
+        assert_eq!(observer.lookup(below, &name("new")).await.map(|attr| attr.inode), Ok(new));
+        assert_eq!(observer.lookup(below, &name("old")).await.unwrap_err().errno, Errno::ENOENT);
+        observer.lookup(below, &name("other-39")).await.unwrap();
         sleep(SILENCE).await;
     }
 }
