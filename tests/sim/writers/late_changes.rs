@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use futures::FutureExt;
 use pando_client::OpenMode;
 use pando_types::command::NewNode;
 use pando_types::project::{ProjectChange, QosPolicy};
@@ -23,16 +24,23 @@ const UNSTAGED: OpenMode = OpenMode { staged: false, ..WRITE };
 const SILENCE: Duration = Duration::from_secs(6);
 
 pub async fn run_deliveries(job: &Job) {
-    in_a_delegation(job).await;
-    beside_a_delegation(job).await;
-    before_a_rewrite(job).await;
-    beside_a_silent_writer(job).await;
-    after_a_common_silence(job).await;
-    with_a_reused_name(job).await;
-    with_a_refused_rmdir(job).await;
-    into_an_adopted_directory(job).await;
-    of_a_crashed_worker(job).await;
-    after_a_forgotten_revocation(job).await;
+    let cases = [
+        in_a_delegation(job).boxed_local(),
+        beside_a_delegation(job).boxed_local(),
+        before_a_rewrite(job).boxed_local(),
+        beside_a_silent_writer(job).boxed_local(),
+        after_a_common_silence(job).boxed_local(),
+        with_a_reused_name(job).boxed_local(),
+        with_a_refused_rmdir(job).boxed_local(),
+        into_an_adopted_directory(job).boxed_local(),
+        of_a_crashed_worker(job).boxed_local(),
+        after_a_forgotten_revocation(job).boxed_local(),
+    ];
+    for case in cases {
+        case.await;
+        // Its machines are silent now. A `mkdir` that waits for their leases loses its delegation.
+        sleep(SILENCE).await;
+    }
 }
 
 pub async fn run_mappings(job: &Job) {
