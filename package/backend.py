@@ -22,7 +22,7 @@ from . import wheel
 from .shell import CHECKOUT, output
 
 CRATE = "pando-python"
-ZIG = "ziglang==0.17.0"
+ZIG = "ziglang==0.17.1"
 COMPRESSION_LEVEL = 6
 # A source distribution has these, and the folder of each crate: cargo reads the whole workspace.
 SOURCES = ("Cargo.lock", "Cargo.toml", "LICENSE", "docs", "package", "pyproject.toml")

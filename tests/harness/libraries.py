@@ -26,17 +26,17 @@ from .program import program
 GROUPS = {
     "pytest": "iniconfig==2.3.1 packaging==26.4 pluggy==1.7.0 pygments==2.21.1 pytest==9.2.0",
     "boto3": """
-        boto3==1.45.8 botocore==1.45.8 jmespath==1.1.0 python-dateutil==4.0.0 s3transfer==0.19.5
+        boto3==1.45.14 botocore==1.45.14 jmespath==1.1.0 python-dateutil==4.0.0 s3transfer==0.19.6
         tzdata==2026.6 urllib3==2.8.1
     """,
     "mcp": """
-        annotated-types==0.8.0 anyio==4.16.0 attrs==26.1.0 cffi==2.1.1 click==8.5.1
-        cryptography==51.0.1 h11==0.16.0 httpcore2==2.18.2 httpx2==2.18.2 idna==3.22
+        annotated-types==0.9.0 anyio==4.17.0 attrs==26.2.0 cffi==2.1.1 click==8.5.1
+        cryptography==51.0.1 h11==0.16.0 httpcore2==2.18.5 httpx2==2.18.5 idna==3.22
         jsonschema==4.26.0 jsonschema-specifications==2025.9.1 mcp==2.4.1 mcp-types==2.4.1
-        opentelemetry-api==1.46.2 pycparser==3.12 pydantic==2.14.4 pydantic-core==2.50.5
-        pyjwt==2.15.1 python-multipart==0.0.37 referencing==0.37.0 rpds-py==2026.9.1
-        sse-starlette==4.0.1 starlette==1.11.2 truststore==0.10.5 typing-extensions==4.16.0
-        typing-inspection==0.4.5 uvicorn==0.58.0
+        opentelemetry-api==1.46.2 pycparser==3.13 pydantic==2.14.4 pydantic-core==2.50.5
+        pyjwt==2.16.0 python-multipart==0.0.38 referencing==0.37.0 rpds-py==2026.9.1
+        sse-starlette==5.0.1 starlette==1.11.2 truststore==0.10.5 typing-extensions==4.16.0
+        typing-inspection==0.4.5 uvicorn==0.59.1
     """,
     "grpc": "grpcio==1.86.1 grpcio-tools==1.86.1 protobuf==7.37.1 typing-extensions==4.16.0",
     "playwright": "greenlet==3.5.6 playwright==1.66.1 typing-extensions==4.16.0",
