@@ -19,7 +19,7 @@ jobs:
     timeout-minutes: 120
     container:
       # `./dev` installs packages by their names in Debian 12.
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The tests need FUSE, namespaces, a process that reaps orphans, and a /tmp that is no overlay.
       options: --privileged --init --shm-size 2g --volume /tmp
     env:

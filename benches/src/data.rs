@@ -143,7 +143,7 @@ async fn unmount(client: &Client, mounted: &Mounted) -> Result<()> {
 /// Writes the file that is read later.
 fn write(path: &Path, mib: usize) -> Result<()> {
     let (mut file, block) = (File::create(path)?, seeded(1, 64 << 20));
-    block.chunks_exact(1 << 20).cycle().take(mib).try_for_each(|piece| file.write_all(piece))?;
+    block.as_chunks::<{ 1 << 20 }>().0.iter().cycle().take(mib).try_for_each(|piece| file.write_all(piece))?;
     Ok(file.sync_all()?)
 }
 

@@ -171,7 +171,7 @@ fn stream(target: &mut dyn Target, inputs: &Inputs) -> Result<Vec<Figure>> {
     let name = target.folder().join("stream");
     let start = Instant::now();
     let mut file = File::create(&name)?;
-    let blocks = inputs.block.chunks_exact(1 << 20).cycle().take(mib);
+    let blocks = inputs.block.as_chunks::<{ 1 << 20 }>().0.iter().cycle().take(mib);
     for block in blocks {
         file.write_all(block)?;
     }

@@ -36,7 +36,7 @@ struct MemoryInode {
 /// Serves a new file system until it is unmounted.
 pub fn serve(mountpoint: &Path, answers_flush: bool) -> io::Result<()> {
     let fs = MemoryFs { inodes: DashMap::new(), counter: AtomicU64::new(1), answers_flush };
-    fs.add_inode(FileType::Directory, 0o777);
+    fs.add_inode(FileType::Directory, Mode::from_bits_retain(0o777));
     let mut config = Config::default();
     config.mount_options = vec![MountOption::FSName("memory".into()), MountOption::DefaultPermissions];
     (config.n_threads, config.clone_fd) = (Some(THREADS), true);
@@ -49,12 +49,12 @@ impl MemoryFs {
         self.inodes.get_mut(&inode).map(|mut inode| access(&mut inode)).ok_or(Errno::ENOENT)
     }
 
-    fn add_inode(&self, kind: FileType, mode: u32) -> FileAttr {
+    fn add_inode(&self, kind: FileType, mode: Mode) -> FileAttr {
         let (ino, now) = (INodeNo(self.counter.fetch_add(1, Ordering::Relaxed)), SystemTime::now());
         #[rustfmt::skip]
         let attr = FileAttr {
             ino, size: 0, blocks: 0, atime: now, mtime: now, ctime: now, crtime: now, kind,
-            perm: (mode & 0o7777) as u16, nlink: 1, uid: 0, gid: 0, rdev: 0, blksize: 4096, flags: 0,
+            perm: mode.bits(), nlink: 1, uid: 0, gid: 0, rdev: 0, blksize: 4096, flags: 0,
         };
         let inode = MemoryInode { attr, content: Vec::new(), positions: HashMap::new(), listing: BTreeMap::new() };
         self.inodes.insert(ino.0, inode);
@@ -76,7 +76,7 @@ impl MemoryFs {
         taken.map(|(_, inode)| inode).ok_or(Errno::ENOENT)
     }
 
-    fn make(&self, parent: INodeNo, name: &OsStr, kind: FileType, mode: u32) -> Result<FileAttr, Errno> {
+    fn make(&self, parent: INodeNo, name: &OsStr, kind: FileType, mode: Mode) -> Result<FileAttr, Errno> {
         let attr = self.add_inode(kind, mode);
         self.add_name(parent, name, attr.ino.0).map(|()| attr)
     }
@@ -134,14 +134,10 @@ impl Filesystem for MemoryFs {
         reply_attr(reply, self.with(ino.0, |inode| inode.attr));
     }
 
-    fn setattr(
-        &self, _: &Request, ino: INodeNo, mode: Option<u32>, _: Option<u32>, _: Option<u32>, size: Option<u64>,
-        _: Option<TimeOrNow>, mtime: Option<TimeOrNow>, _: Option<SystemTime>, _: Option<FileHandle>,
-        _: Option<SystemTime>, _: Option<SystemTime>, _: Option<SystemTime>, _: Option<BsdFileFlags>, _: bool,
-        reply: ReplyAttr,
-    ) {
+    fn setattr(&self, _: &Request, ino: INodeNo, changes: SetAttr, _: Option<FileHandle>, _: bool, reply: ReplyAttr) {
+        let SetAttr { mode, size, mtime, .. } = changes;
         reply_attr(reply, self.with(ino.0, |MemoryInode { attr, content, .. }| {
-            attr.perm = mode.map_or(attr.perm, |mode| (mode & 0o7777) as u16);
+            attr.perm = mode.map_or(attr.perm, |mode| mode.bits());
             attr.size = size.unwrap_or(attr.size);
             content.resize(attr.size as usize, 0);
             if let Some(TimeOrNow::SpecificTime(time)) = mtime {
@@ -151,13 +147,16 @@ impl Filesystem for MemoryFs {
         }));
     }
 
-    fn mkdir(&self, _: &Request, parent: INodeNo, name: &OsStr, mode: u32, _: u32, _: Owner, reply: ReplyEntry) {
+    fn mkdir(
+        &self, _: &Request, parent: INodeNo, name: &OsStr, mode: Mode, _: Mode, _: Owner, _: &[SecurityContext<'_>],
+        reply: ReplyEntry,
+    ) {
         reply_entry(reply, self.make(parent, name, FileType::Directory, mode));
     }
 
     fn create(
-        &self, _: &Request, parent: INodeNo, name: &OsStr, mode: u32, _: u32, _: i32, _: bool, _: Owner,
-        reply: ReplyCreate,
+        &self, _: &Request, parent: INodeNo, name: &OsStr, mode: Mode, _: Mode, _: OpenFlags, _: bool, _: Owner,
+        _: &[SecurityContext<'_>], reply: ReplyCreate,
     ) {
         match self.make(parent, name, FileType::RegularFile, mode) {
             Ok(attr) => reply.created(&TTL, &attr, Generation(0), FileHandle(0), CACHED),
@@ -226,7 +225,7 @@ impl Filesystem for MemoryFs {
     }
 
     fn readdirplus(&self, _: &Request, ino: INodeNo, _: FileHandle, offset: u64, mut reply: ReplyDirectoryPlus) {
-        self.list(ino, offset, |position, name, attr| reply.add(attr.ino, position, name, &TTL, attr, Generation(0)));
+        self.list(ino, offset, |position, name, attr| reply.add(position, name, &TTL, attr, Generation(0)));
         reply.ok();
     }
 }

@@ -10,25 +10,24 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
-use std::time::{Instant, SystemTime};
+use std::time::Instant;
 
 use fuser::{
-    AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, Generation, INodeNo, IoctlFlags,
-    KernelConfig, LockOwner, OpenFlags, Owner, PollEvents, PollFlags, PollNotifier, RenameFlags, ReplyAttr,
-    ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock,
-    ReplyLseek, ReplyOpen, ReplyPoll, ReplyStatfs, ReplyWrite, ReplyXattr, Request, RequestId, TimeOrNow, WriteFlags,
+    AccessFlags, CopyFileRangeFlags, Errno, FallocateFlags, FileHandle, FileType, Filesystem, Generation, INodeNo,
+    IoctlFlags, KernelConfig, LockOwner, LockType, Mode, OpenFlags, Owner, PollEvents, PollNotifier, RenameFlags,
+    ReplyAttr, ReplyCopyFileRange, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry,
+    ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyPoll, ReplyStatfs, ReplyWrite, ReplyXattr, Request, RequestId,
+    SecurityContext, SetAttr, Whence, WriteFlags, XattrFlags,
 };
 use futures::FutureExt;
 use pando_metrics::{CLIENT, Operation};
 use pando_types::FsError;
 use pando_types::file_lock::{Flavour, LAST_BYTE};
-use pando_vfs::{
-    CreateArgs, KernelReply, KernelRequest, LockArgs, ReadArgs, RequestEffect, SetAttrArgs, Vfs, WriteArgs,
-};
+use pando_vfs::{CreateArgs, KernelReply, KernelRequest, LockArgs, ReadArgs, RequestEffect, Vfs, WriteArgs};
 use tokio::runtime::Handle;
 
 use crate::busy_poll::BusyPoll;
-use crate::convert::{dot_attr, errno, file_attr, file_type, header, set_time};
+use crate::convert::{dot_attr, errno, file_attr, file_type, header, lock_kind, set_attr_args, type_bits};
 use crate::features::{KernelOffer, Negotiation};
 use crate::gate::RequestGate;
 use crate::host_memory::RecentOpeners;
@@ -59,6 +58,15 @@ impl Adapter {
 
     fn request(&self, req: &Request) -> KernelRequest {
         self.fs.request(header(req))
+    }
+
+    fn create_args(&self, parent: INodeNo, name: &OsStr, mode: Mode, umask: Mode) -> CreateArgs {
+        CreateArgs {
+            parent: self.fs.inode(parent.0),
+            name: name.as_bytes().to_vec(),
+            mode: mode.bits().into(),
+            umask: umask.bits().into(),
+        }
     }
 
     fn run(&self, req: &Request, kind: &'static str, work: impl Future<Output = ()> + Send + 'static) {
@@ -131,15 +139,13 @@ impl Filesystem for Adapter {
 
     #[rustfmt::skip]
     fn setattr(
-        &self, req: &Request, ino: INodeNo, mode: Option<u32>, uid: Option<u32>, gid: Option<u32>, size: Option<u64>,
-        atime: Option<TimeOrNow>, mtime: Option<TimeOrNow>, _ctime: Option<SystemTime>, fh: Option<FileHandle>,
-        _crtime: Option<SystemTime>, _chgtime: Option<SystemTime>, _bkuptime: Option<SystemTime>,
-        _flags: Option<BsdFileFlags>, kill_suid_gid: bool, reply: ReplyAttr,
+        &self, req: &Request, ino: INodeNo, changes: SetAttr, fh: Option<FileHandle>, kill_suid_gid: bool,
+        reply: ReplyAttr,
     ) {
         // The kernel sets `kill_suid_gid` for every change of owner, so it counts only with a size.
-        let request = self.request(req).lacking_fsetid(kill_suid_gid && size.is_some());
-        let (atime, mtime, handle) = (atime.map(set_time), mtime.map(set_time), fh.map(|fh| fh.0));
-        let (inode, to) = (self.fs.inode(ino.0), SetAttrArgs { mode, uid, gid, size, atime, mtime, handle });
+        let request = self.request(req).lacking_fsetid(kill_suid_gid && changes.size.is_some());
+        let inode = self.fs.inode(ino.0);
+        let to = set_attr_args(changes, fh);
         let work = async move { request.setattr(inode, to).await };
         self.serve(req, "setattr", RequestEffect::Change(inode), work, |result| reply::attributes(reply, result));
     }
@@ -152,20 +158,27 @@ impl Filesystem for Adapter {
 
     #[rustfmt::skip]
     fn mknod(
-        &self, req: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, rdev: u32, _owner: Owner,
-        reply: ReplyEntry,
+        &self, req: &Request, parent: INodeNo, name: &OsStr, kind: FileType, mode: Mode, umask: Mode, rdev: u32,
+        _owner: Owner, _labels: &[SecurityContext<'_>], reply: ReplyEntry,
     ) {
-        let (request, parent) = (self.request(req), self.fs.inode(parent.0));
-        let new = CreateArgs { parent, name: name.as_bytes().to_vec(), mode, umask };
+        let request = self.request(req);
+        let mut new = self.create_args(parent, name, mode, umask);
+        new.mode |= type_bits(kind);
+        let effect = RequestEffect::name_in(new.parent);
         let work = async move { request.mknod(new, rdev).await };
-        self.serve(req, "create", RequestEffect::name_in(parent), work, |result| reply::entry(reply, result));
+        self.serve(req, "create", effect, work, |result| reply::entry(reply, result));
     }
 
-    fn mkdir(&self, req: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, _: Owner, reply: ReplyEntry) {
-        let (request, parent) = (self.request(req), self.fs.inode(parent.0));
-        let new = CreateArgs { parent, name: name.as_bytes().to_vec(), mode, umask };
+    #[rustfmt::skip]
+    fn mkdir(
+        &self, req: &Request, parent: INodeNo, name: &OsStr, mode: Mode, umask: Mode, _owner: Owner,
+        _labels: &[SecurityContext<'_>], reply: ReplyEntry,
+    ) {
+        let request = self.request(req);
+        let new = self.create_args(parent, name, mode, umask);
+        let effect = RequestEffect::name_in(new.parent);
         let work = async move { request.mkdir(new).await };
-        self.serve(req, "create", RequestEffect::name_in(parent), work, |result| reply::entry(reply, result));
+        self.serve(req, "create", effect, work, |result| reply::entry(reply, result));
     }
 
     fn unlink(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
@@ -182,7 +195,11 @@ impl Filesystem for Adapter {
         self.serve(req, "remove", RequestEffect::name_in(parent), work, |result| reply::empty(reply, result));
     }
 
-    fn symlink(&self, req: &Request, parent: INodeNo, name: &OsStr, target: &Path, _: Owner, reply: ReplyEntry) {
+    #[rustfmt::skip]
+    fn symlink(
+        &self, req: &Request, parent: INodeNo, name: &OsStr, target: &Path, _owner: Owner,
+        _labels: &[SecurityContext<'_>], reply: ReplyEntry,
+    ) {
         let (request, parent) = (self.request(req), self.fs.inode(parent.0));
         let new = CreateArgs { parent, name: name.as_bytes().to_vec(), mode: 0o777, umask: 0 };
         let target = target.as_os_str().as_bytes().to_vec();
@@ -223,13 +240,14 @@ impl Filesystem for Adapter {
 
     #[rustfmt::skip]
     fn create(
-        &self, req: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, flags: i32, kill_suid_gid: bool,
-        _owner: Owner, reply: ReplyCreate,
+        &self, req: &Request, parent: INodeNo, name: &OsStr, mode: Mode, umask: Mode, flags: OpenFlags,
+        kill_suid_gid: bool, _owner: Owner, _labels: &[SecurityContext<'_>], reply: ReplyCreate,
     ) {
-        let (request, parent) = (self.request(req).lacking_fsetid(kill_suid_gid), self.fs.inode(parent.0));
-        let new = CreateArgs { parent, name: name.as_bytes().to_vec(), mode, umask };
-        let work = async move { request.create(new, flags).await };
-        self.serve(req, "create", RequestEffect::name_in(parent), work, |result| reply::created(reply, result));
+        let request = self.request(req).lacking_fsetid(kill_suid_gid);
+        let new = self.create_args(parent, name, mode, umask);
+        let effect = RequestEffect::name_in(new.parent);
+        let work = async move { request.create(new, flags.0).await };
+        self.serve(req, "create", effect, work, |result| reply::created(reply, result));
     }
 
     #[rustfmt::skip]
@@ -286,36 +304,39 @@ impl Filesystem for Adapter {
 
     #[rustfmt::skip]
     fn getlk(
-        &self, req: &Request, ino: INodeNo, fh: FileHandle, lock_owner: LockOwner, start: u64, end: u64, typ: i32,
-        pid: u32, reply: ReplyLock,
+        &self, req: &Request, ino: INodeNo, fh: FileHandle, lock_owner: LockOwner, start: u64, end: u64,
+        lock_type: LockType, reply: ReplyLock,
     ) {
         let (request, inode) = (self.request(req), self.fs.inode(ino.0));
         let (range, flavour) = ((start, end), Flavour::Range);
-        let args = LockArgs { inode, handle: fh.0, owner: lock_owner.0, range, flavour, kind: typ, pid };
+        let kind = lock_kind(lock_type);
+        let args = LockArgs { inode, handle: fh.0, owner: lock_owner.0, range, flavour, kind, pid: 0 };
         let work = async move { request.getlk(args).await };
         self.serve(req, "lock", RequestEffect::Query, work, |result| reply::locked(reply, result));
     }
 
     #[rustfmt::skip]
     fn setlk(
-        &self, req: &Request, ino: INodeNo, fh: FileHandle, lock_owner: LockOwner, start: u64, end: u64, typ: i32,
-        pid: u32, sleep: bool, reply: ReplyEmpty,
+        &self, req: &Request, ino: INodeNo, fh: FileHandle, lock_owner: LockOwner, start: u64, end: u64,
+        lock_type: LockType, pid: u32, sleep: bool, reply: ReplyEmpty,
     ) {
         let (request, inode) = (self.request(req), self.fs.inode(ino.0));
         let (range, flavour) = ((start, end), Flavour::Range);
-        let args = LockArgs { inode, handle: fh.0, owner: lock_owner.0, range, flavour, kind: typ, pid };
+        let kind = lock_kind(lock_type);
+        let args = LockArgs { inode, handle: fh.0, owner: lock_owner.0, range, flavour, kind, pid };
         let work = async move { request.setlk(args, sleep).await };
         self.serve(req, "lock", RequestEffect::Lock(inode), work, |result| reply::empty(reply, result));
     }
 
     #[rustfmt::skip]
     fn flock(
-        &self, req: &Request, ino: INodeNo, fh: FileHandle, lock_owner: LockOwner, typ: i32,
-        pid: u32, sleep: bool, reply: ReplyEmpty,
+        &self, req: &Request, ino: INodeNo, fh: FileHandle, lock_owner: LockOwner, lock_type: LockType, pid: u32,
+        sleep: bool, reply: ReplyEmpty,
     ) {
         let (request, inode) = (self.request(req), self.fs.inode(ino.0));
         let (range, flavour) = ((0, LAST_BYTE), Flavour::Flock);
-        let args = LockArgs { inode, handle: fh.0, owner: lock_owner.0, range, flavour, kind: typ, pid };
+        let kind = lock_kind(lock_type);
+        let args = LockArgs { inode, handle: fh.0, owner: lock_owner.0, range, flavour, kind, pid };
         let work = async move { request.setlk(args, sleep).await };
         self.serve(req, "lock", RequestEffect::Lock(inode), work, |result| reply::empty(reply, result));
     }
@@ -366,10 +387,9 @@ impl Filesystem for Adapter {
         let (fs, request) = (self.fs.clone(), self.request(req));
         self.run(req, "readdir", async move {
             let listed = request.readdir(fh.0, offset, true, |entry, ttl| {
-                let ino = INodeNo(entry.inode.0);
-                let attr = entry.attr.map_or_else(|| dot_attr(ino), file_attr);
+                let attr = entry.attr.map_or_else(|| dot_attr(INodeNo(entry.inode.0)), file_attr);
                 let fuse_generation = Generation(fs.fuse_generation(entry.inode));
-                reply.add(ino, entry.next, OsStr::from_bytes(entry.name), &ttl, &attr, fuse_generation)
+                reply.add(entry.next, OsStr::from_bytes(entry.name), &ttl, &attr, fuse_generation)
             });
             match request.cancellable(listed).await {
                 Ok(()) => reply.ok(),
@@ -397,11 +417,12 @@ impl Filesystem for Adapter {
 
     #[rustfmt::skip]
     fn setxattr(
-        &self, req: &Request, ino: INodeNo, name: &OsStr, value: &[u8], flags: i32, _position: u32, reply: ReplyEmpty,
+        &self, req: &Request, ino: INodeNo, name: &OsStr, value: &[u8], flags: XattrFlags, _position: u32,
+        _kill_sgid: bool, reply: ReplyEmpty,
     ) {
         let (request, inode) = (self.request(req), self.fs.inode(ino.0));
         let (name, value) = (name.as_bytes().to_vec(), value.to_vec());
-        let work = async move { request.setxattr(inode, &name, value, flags).await };
+        let work = async move { request.setxattr(inode, &name, value, flags.bits()).await };
         self.serve(req, "xattr", RequestEffect::Change(inode), work, |result| reply::empty(reply, result));
     }
 
@@ -437,27 +458,31 @@ impl Filesystem for Adapter {
     /// Files are always ready. After ENOSYS the kernel answers every poll itself.
     #[rustfmt::skip]
     fn poll(
-        &self, _req: &Request, _ino: INodeNo, _fh: FileHandle, _ph: PollNotifier, _events: PollEvents,
-        _flags: PollFlags, reply: ReplyPoll,
+        &self, _req: &Request, _ino: INodeNo, _fh: FileHandle, _events: PollEvents, _notifier: Option<PollNotifier>,
+        reply: ReplyPoll,
     ) {
         reply.error(Errno::ENOSYS);
     }
 
     #[rustfmt::skip]
     fn fallocate(
-        &self, req: &Request, ino: INodeNo, fh: FileHandle, offset: u64, length: u64, mode: i32, reply: ReplyEmpty,
+        &self, req: &Request, ino: INodeNo, fh: FileHandle, offset: u64, length: u64, mode: FallocateFlags,
+        reply: ReplyEmpty,
     ) {
         let (request, inode) = (self.request(req), self.fs.inode(ino.0));
-        let work = async move { request.fallocate((inode, fh.0), mode, offset, length).await };
+        let work = async move { request.fallocate((inode, fh.0), mode.bits(), offset, length).await };
         self.serve(req, "write", RequestEffect::Change(inode), work, |result| reply::empty(reply, result));
     }
 
-    #[rustfmt::skip]
-    fn lseek(&self, req: &Request, _ino: INodeNo, fh: FileHandle, offset: i64, whence: i32, reply: ReplyLseek) {
+    fn lseek(&self, req: &Request, _ino: INodeNo, fh: FileHandle, offset: u64, whence: Whence, reply: ReplyLseek) {
         let request = self.request(req);
-        let work = async move { request.lseek(fh.0, offset, whence).await };
+        let whence = match whence {
+            Whence::Data => libc::SEEK_DATA,
+            Whence::Hole => libc::SEEK_HOLE,
+        };
+        let work = async move { request.lseek(fh.0, offset.cast_signed(), whence).await };
         self.serve(req, "read", RequestEffect::Query, work, |result| match result {
-            Ok(offset) => reply.offset(offset),
+            Ok(offset) => reply.offset(offset.cast_unsigned()),
             Err(error) => reply.error(errno(error)),
         });
     }
@@ -465,11 +490,11 @@ impl Filesystem for Adapter {
     #[rustfmt::skip]
     fn copy_file_range(
         &self, req: &Request, _ino_in: INodeNo, fh_in: FileHandle, offset_in: u64, ino_out: INodeNo,
-        fh_out: FileHandle, offset_out: u64, len: u64, _flags: CopyFileRangeFlags, reply: ReplyWrite,
+        fh_out: FileHandle, offset_out: u64, len: u64, _flags: CopyFileRangeFlags, reply: ReplyCopyFileRange,
     ) {
         let (request, inode) = (self.request(req), self.fs.inode(ino_out.0));
         let (from, to) = ((fh_in.0, offset_in), (inode, fh_out.0, offset_out));
         let work = async move { request.copy(from, to, len).await };
-        self.serve(req, "write", RequestEffect::Change(inode), work, |result| reply::written(reply, result));
+        self.serve(req, "write", RequestEffect::Change(inode), work, |result| reply::copied(reply, result));
     }
 }

@@ -4,11 +4,10 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use fuser::{FileAttr, FileType, FopenFlags, INodeNo, Request, TimeOrNow};
+use fuser::{FileAttr, FileHandle, FileType, FopenFlags, INodeNo, LockType, Request, SetAttr, TimeOrNow};
 use pando_types::command::SetTime;
-use pando_types::file_lock::Lock;
 use pando_types::{Attr, Errno, FileKind, FsError, Timestamp};
-use pando_vfs::{Caching, EntryReply, KernelRequestHeader, ThreadId};
+use pando_vfs::{Caching, EntryReply, KernelRequestHeader, SetAttrArgs, ThreadId};
 
 /// `st_blksize`, by which Python and C size their buffers. Each full buffer is a request, so less
 /// slows down streams. With more, a sample would fetch more than its checksum blocks, and a killed
@@ -86,6 +85,19 @@ pub(crate) fn file_type(kind: FileKind) -> FileType {
     }
 }
 
+/// The `S_IFMT` part of a mode.
+pub(crate) fn type_bits(kind: FileType) -> u32 {
+    match kind {
+        FileType::RegularFile => libc::S_IFREG,
+        FileType::Directory => libc::S_IFDIR,
+        FileType::Symlink => libc::S_IFLNK,
+        FileType::NamedPipe => libc::S_IFIFO,
+        FileType::Socket => libc::S_IFSOCK,
+        FileType::CharDevice => libc::S_IFCHR,
+        FileType::BlockDevice => libc::S_IFBLK,
+    }
+}
+
 fn system_time(time: Timestamp) -> SystemTime {
     let distance = Duration::from_nanos(time.0.unsigned_abs());
     let time = if time.0 < 0 { UNIX_EPOCH.checked_sub(distance) } else { UNIX_EPOCH.checked_add(distance) };
@@ -100,7 +112,19 @@ fn timestamp(time: SystemTime) -> Timestamp {
     Timestamp(nanos)
 }
 
-pub(crate) fn set_time(time: TimeOrNow) -> SetTime {
+pub(crate) fn set_attr_args(changes: SetAttr, handle: Option<FileHandle>) -> SetAttrArgs {
+    SetAttrArgs {
+        mode: changes.mode.map(|mode| mode.bits().into()),
+        uid: changes.uid,
+        gid: changes.gid,
+        size: changes.size,
+        atime: changes.atime.map(set_time),
+        mtime: changes.mtime.map(set_time),
+        handle: handle.map(|handle| handle.0),
+    }
+}
+
+fn set_time(time: TimeOrNow) -> SetTime {
     match time {
         TimeOrNow::Now => SetTime::Now,
         TimeOrNow::SpecificTime(time) => SetTime::At(timestamp(time)),
@@ -117,8 +141,12 @@ pub(crate) fn errno(error: FsError) -> fuser::Errno {
     fuser::Errno::from_i32(error.errno.0)
 }
 
-pub(crate) fn lock_kind(lock: &Lock) -> i32 {
-    if lock.exclusive { libc::F_WRLCK } else { libc::F_RDLCK }
+pub(crate) fn lock_kind(lock_type: LockType) -> i32 {
+    match lock_type {
+        LockType::Read => libc::F_RDLCK,
+        LockType::Write => libc::F_WRLCK,
+        LockType::Unlock => libc::F_UNLCK,
+    }
 }
 
 pub(crate) fn open_flags(caching: Caching) -> FopenFlags {

@@ -133,6 +133,9 @@ impl Negotiation {
                 tracing::debug!(?flag, "this kernel does not offer the FUSE flag");
             }
         }
+        // This default of fuser changes the layout of `FUSE_SETXATTR`. A take-over by or from
+        // another release needs the same layout, and so does the check of a guest's requests.
+        config.remove_capabilities(InitFlags::FUSE_SETXATTR_EXT);
         let _ = config.set_max_write(WRITE_BYTES_MAX);
         let _ = config.set_max_background(MachineLimits::background_requests(buffer_bytes));
         KernelFeatures {

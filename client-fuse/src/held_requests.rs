@@ -106,7 +106,7 @@ impl HeldRequests {
         match opcode {
             FORGET => *self.forgotten.entry(inode).or_default() += u64_at(body, 0),
             BATCH_FORGET => {
-                for entry in body[8..].chunks_exact(16) {
+                for entry in body[8..].as_chunks::<16>().0 {
                     *self.forgotten.entry(u64_at(entry, 0)).or_default() += u64_at(entry, 8);
                 }
             }

@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use fuser::{
-    FileHandle, Generation, ReplyAttr, ReplyCreate, ReplyData, ReplyEmpty, ReplyEntry, ReplyLock, ReplyStatfs,
-    ReplyWrite, ReplyXattr,
+    FileHandle, Generation, LockType, ReplyAttr, ReplyCopyFileRange, ReplyCreate, ReplyData, ReplyEmpty, ReplyEntry,
+    ReplyLock, ReplyStatfs, ReplyWrite, ReplyXattr,
 };
 use pando_client::DirectorySpace;
 use pando_types::file_lock::Lock;
 use pando_types::{Attr, FsError};
 use pando_vfs::{EntryReply, OpenReply, XattrReply};
 
-use crate::convert::{entry_attr, errno, file_attr, lock_kind, open_flags};
+use crate::convert::{entry_attr, errno, file_attr, open_flags};
 
 const BLOCK_BYTES: u64 = 4096;
 /// Without a quota, only disk space limits the number of inodes. `df -i` shows this many as free.
@@ -72,8 +72,11 @@ pub(crate) fn empty(reply: ReplyEmpty, result: Result<(), FsError>) {
 
 pub(crate) fn locked(reply: ReplyLock, result: Result<Option<Lock>, FsError>) {
     match result {
-        Ok(Some(lock)) => reply.locked(lock.start, lock.end, lock_kind(&lock), lock.pid),
-        Ok(None) => reply.locked(0, 0, libc::F_UNLCK, 0),
+        Ok(Some(lock)) => {
+            let lock_type = if lock.exclusive { LockType::Write } else { LockType::Read };
+            reply.locked(lock.start, lock.end, lock_type, lock.pid);
+        }
+        Ok(None) => reply.locked(0, 0, LockType::Unlock, 0),
         Err(error) => reply.error(errno(error)),
     }
 }
@@ -81,6 +84,13 @@ pub(crate) fn locked(reply: ReplyLock, result: Result<Option<Lock>, FsError>) {
 pub(crate) fn written(reply: ReplyWrite, result: Result<u32, FsError>) {
     match result {
         Ok(bytes) => reply.written(bytes),
+        Err(error) => reply.error(errno(error)),
+    }
+}
+
+pub(crate) fn copied(reply: ReplyCopyFileRange, result: Result<u32, FsError>) {
+    match result {
+        Ok(bytes) => reply.copied(bytes.into()),
         Err(error) => reply.error(errno(error)),
     }
 }

@@ -25,6 +25,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::{ClientWriteError, Fatal, ForwardReason, ForwardToLeader, InitializeError};
+use openraft::raft::{VoteRequest, VoteResponse};
 use openraft::{BasicNode, Instant as _};
 use pando_tasks::run_blocking;
 use pando_types::{Format, NodeId, RaftId, ShardId, codec};
@@ -39,9 +40,10 @@ use crate::log::LogDb;
 use crate::options::RaftOptions;
 use crate::raft_types::{EntryPayload, Metrics, MetricsWatch, Payload, Types};
 use crate::suspension::Suspensions;
+use crate::transport::Consensus;
 use crate::transport::image_limits::LogHolds;
 use crate::transport::image_transfer::{ImageMessage, Receiver};
-use crate::transport::{AddressedMessage, Answer, Consensus, MESSAGE_VERSION, Message};
+use crate::transport::messages::{AddressedMessage, Answer, AppendAnswer, MESSAGE_VERSION, Message, VoteMessage};
 
 /// A replica of a group on this node. Clones are the same replica.
 #[derive(Clone)]
@@ -285,14 +287,25 @@ impl Group {
         let raft = &self.0.raft;
         let _voting = if let Message::Vote(_) = message { Some(self.0.sleep.voting.lock().await) } else { None };
         match message {
-            Message::Append(rpc) => raft.append_entries(rpc).await.map_or_else(refused, Answer::Append),
-            Message::Vote(rpc) if self.is_silent() && !rpc.leadership_transfer => self.silent(),
-            Message::Vote(rpc) => raft.vote(rpc).await.map_or_else(refused, Answer::Vote),
+            Message::Append(rpc) => {
+                let last = rpc.last_log_id();
+                let appended = raft.append_entries(rpc).await;
+                appended.map_or_else(refused, |result| Answer::Append(AppendAnswer::new(result, last)))
+            }
+            Message::Vote(rpc) if self.is_silent() && !rpc.is_transfer => self.silent(),
+            Message::Vote(rpc) => self.vote(rpc).await.map_or_else(refused, Answer::Vote),
             Message::PreVote(_) if self.is_silent() => self.silent(),
-            Message::PreVote(rpc) => raft.pre_vote(rpc).await.map_or_else(refused, Answer::Vote),
+            Message::PreVote(rpc) => {
+                raft.pre_vote(VoteRequest::new(rpc.vote, rpc.last_log_id)).await.map_or_else(refused, Answer::Vote)
+            }
             Message::Transfer(rpc) => raft.handle_transfer_leader(rpc).await.map_or_else(refused, Answer::Transfer),
             Message::Image(message) => Answer::Image(self.0.images.receive(message, raft).await),
         }
+    }
+
+    async fn vote(&self, message: VoteMessage) -> Result<VoteResponse<Types>, openraft::errors::RaftError<Types>> {
+        let own = self.0.raft.with_raft_state(|state| *state.vote_ref()).await?;
+        self.0.raft.vote(message.into_request(own)).await
     }
 
     fn is_silent(&self) -> bool {

@@ -1,4 +1,4 @@
-//! The messages between the replicas of a group, and the trait that delivers them.
+//! Sends messages to the other replicas of a group, through the trait that delivers them.
 //!
 //! Not here: connections. Outside this crate messages are opaque bytes, and each has one answer.
 
@@ -13,12 +13,12 @@ use futures::stream::BoxStream;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{RPCOption, RPCTypes, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
+    VoteResponse,
 };
 use openraft::{BasicNode, Raft};
-use pando_types::{Format, FormatVersion, NodeId, RaftId, ShardId, codec};
-use serde::{Deserialize, Serialize};
+use pando_types::{Format, NodeId, RaftId, ShardId, codec};
+use tokio::sync::watch;
 
 use crate::applier::Applier;
 use crate::image::{self, ImageData};
@@ -27,13 +27,12 @@ use crate::raft_types::{Types, Vote};
 use crate::tasks::Alive;
 use crate::transport::image_limits::{ImageRate, LogHolds};
 use crate::transport::image_transfer::{ImageAnswer, ImageMessage};
+use crate::transport::messages::{AddressedMessage, Answer, MESSAGE_VERSION, Message, VoteMessage};
 
 mod commit_notices;
 pub(crate) mod image_limits;
 pub(crate) mod image_transfer;
-
-/// The messages have openraft's layout, so an upgrade of openraft may need a new version.
-pub(crate) const MESSAGE_VERSION: &FormatVersion = Format::RaftMessage.only();
+pub(crate) mod messages;
 
 /// The consensus library's handle of one replica.
 pub(crate) type Consensus = Raft<Types, Applier>;
@@ -77,33 +76,6 @@ impl Peers for Solo {
     }
 }
 
-/// A message with its recipient.
-#[derive(Serialize, Deserialize)]
-pub(crate) struct AddressedMessage {
-    /// The recipient. Another node or a later replica may be at the same address.
-    pub to: RaftId,
-    pub message: Message,
-}
-
-#[derive(Serialize, Deserialize)]
-pub(crate) enum Message {
-    Append(AppendEntriesRequest<Types>),
-    Vote(VoteRequest<Types>),
-    PreVote(VoteRequest<Types>),
-    Transfer(TransferLeaderRequest<Types>),
-    Image(ImageMessage),
-}
-
-#[derive(Serialize, Deserialize)]
-pub(crate) enum Answer {
-    Append(AppendEntriesResponse<Types>),
-    Vote(VoteResponse<Types>),
-    Transfer(TransferLeaderResponse<Types>),
-    Image(ImageAnswer),
-    /// The replica does not take part now.
-    Refused(String),
-}
-
 /// Makes the senders to the other replicas.
 #[derive(Clone)]
 pub(crate) struct Senders {
@@ -112,6 +84,8 @@ pub(crate) struct Senders {
     pub id: RaftId,
     pub image_rate: Arc<ImageRate>,
     pub holds: Arc<LogHolds>,
+    /// Ends the calls in flight, which the library would wait for.
+    pub closing: watch::Receiver<bool>,
     pub _alive: Alive,
 }
 
@@ -138,7 +112,13 @@ impl Sender {
         let bytes = Bytes::from(codec::encode(MESSAGE_VERSION, &AddressedMessage { to: self.to, message }));
         let call = peers.call(self.to.node(), &self.address, *group, bytes, timeout);
         // The timeout is enforced here too, so that a transport that hangs cannot stop replication.
-        let answer = tokio::time::timeout(timeout, call).await.unwrap_or(Err(PeerError::TimedOut));
+        let call = tokio::time::timeout(timeout, call);
+        let mut closing = self.senders.closing.clone();
+        let answer = tokio::select! {
+            biased;
+            answer = call => answer.unwrap_or(Err(PeerError::TimedOut)),
+            _ = closing.wait_for(|closing| *closing) => Err(PeerError::Unreachable("this replica stops".to_owned())),
+        };
         let bytes = answer.map_err(|e| match e {
             PeerError::TimedOut => Timeout { action, id: id.node().0, target: self.to.node().0, timeout }.into(),
             PeerError::Unreachable(detail) => unreachable(detail),
@@ -192,11 +172,13 @@ impl RaftNetworkV2<Types> for Sender {
         &mut self,
         rpc: AppendEntriesRequest<Types>,
         option: RPCOption,
-    ) -> RpcResult<AppendEntriesResponse<Types>> {
+    ) -> RpcResult<AppendResult<Types>> {
         // A heartbeat is worthless when late; entries wait for the follower's fsync.
         let timeout = if rpc.entries.is_empty() { option.hard_ttl() } else { APPEND_TIMEOUT };
+        let previous = rpc.prev_log_id;
+        let last = rpc.last_log_id();
         match self.call(Message::Append(rpc), RPCTypes::AppendEntries, timeout).await? {
-            Answer::Append(answer) => Ok(answer),
+            Answer::Append(answer) => answer.into_result(previous, last).ok_or_else(wrong_type),
             _ => Err(wrong_type()),
         }
     }
@@ -205,7 +187,7 @@ impl RaftNetworkV2<Types> for Sender {
         &'s mut self,
         appends: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, RpcResult<BoxStream<'s, RpcResult<StreamAppendResult<Types>>>>>
+    ) -> BoxFuture<'s, RpcResult<BoxStream<'s, RpcResult<AppendResult<Types>>>>>
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
     {
@@ -213,11 +195,11 @@ impl RaftNetworkV2<Types> for Sender {
     }
 
     async fn vote(&mut self, rpc: VoteRequest<Types>, option: RPCOption) -> RpcResult<VoteResponse<Types>> {
-        self.vote_call(Message::Vote(rpc), &option).await
+        self.vote_call(Message::Vote(VoteMessage::new(&rpc)), &option).await
     }
 
     async fn pre_vote(&mut self, rpc: VoteRequest<Types>, option: RPCOption) -> RpcResult<VoteResponse<Types>> {
-        self.vote_call(Message::PreVote(rpc), &option).await
+        self.vote_call(Message::PreVote(VoteMessage::new(&rpc)), &option).await
     }
 
     async fn full_snapshot(
@@ -253,17 +235,5 @@ impl RaftNetworkV2<Types> for Sender {
             Answer::Transfer(answer) => Ok(answer),
             _ => Err(wrong_type()),
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn message_matches_its_golden_bytes() {
-        let message: AddressedMessage = codec::decode(Format::RaftMessage, MESSAGE_VERSION.golden).unwrap();
-        assert!(matches!(message.message, Message::Vote(_)));
-        assert_eq!(codec::encode(MESSAGE_VERSION, &message), MESSAGE_VERSION.golden);
     }
 }

@@ -59,7 +59,7 @@ pub async fn under_faults(world: Arc<World>, store_faults: &StoreFaults) {
 }
 
 async fn take_snapshots(mut client: Client) {
-    for number in 0.. {
+    for number in 0..u64::MAX {
         snapshots::take(&mut client, &format!("s-{number}")).await;
         sleep(Duration::from_millis(client.random.below(2000))).await;
     }

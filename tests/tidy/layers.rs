@@ -333,7 +333,7 @@ pub const FENCES: &[(&str, &[&str])] = &[
     ("prometheus-client", &["metrics"]),
     ("rcgen", &["rpc", "segments", "workflows"]),
     ("clap", &["cli"]),
-    ("anyhow", &["cli", "csi", "mount-keeper", "process", "tests", "benches"]),
+    ("anyhow", &["cli", "csi", "mount-keeper", "process", "benches"]),
 ];
 
 /// Crates whose code is a function of its input: no clock, no randomness, no network, no runtime.

@@ -191,7 +191,13 @@ impl Workload {
         let (name, mib) = (target.folder().join("stream"), 1024 / self.scale);
         let writing = seconds(|| {
             let mut file = File::create(&name)?;
-            self.block.chunks_exact(1 << 20).cycle().take(mib).try_for_each(|block| file.write_all(block))?;
+            self.block
+                .as_chunks::<{ 1 << 20 }>()
+                .0
+                .iter()
+                .cycle()
+                .take(mib)
+                .try_for_each(|block| file.write_all(block))?;
             Ok(file.sync_all()?)
         })?;
         // JuiceFS answers the fsync while its objects are still in the page cache.

@@ -64,9 +64,8 @@ pub(super) fn of_tree(files: &dyn CheckpointFiles, top: &Path) -> io::Result<Che
 pub(super) fn write(files: &dyn CheckpointFiles, holder: &Path, manifest: &CheckpointManifest) -> io::Result<()> {
     use ErrorKind::{ArgumentListTooLong, PermissionDenied, StorageFull, Unsupported};
     let bytes = manifest.encode();
-    let parts = bytes.chunks_exact(XATTR_VALUE_BYTES_MAX);
-    let last = parts.remainder();
-    for (number, part) in parts.chain([last]).enumerate() {
+    let (parts, last) = bytes.as_chunks::<XATTR_VALUE_BYTES_MAX>();
+    for (number, part) in parts.iter().map(|part| part.as_slice()).chain([last]).enumerate() {
         match files.set_attribute(holder, &format!("{ATTRIBUTE_PREFIX}{number}"), part) {
             Err(error)
                 if matches!(error.kind(), Unsupported | StorageFull | ArgumentListTooLong | PermissionDenied) =>

@@ -218,7 +218,7 @@ impl Budget {
 
 /// Adds to a counter unless that would pass `limit`. Returns the former value.
 fn add_within(counter: &AtomicU64, bytes: u64, limit: u64) -> Option<u64> {
-    counter.fetch_update(SeqCst, SeqCst, |former| Some(former + bytes).filter(|sum| *sum <= limit)).ok()
+    counter.try_update(SeqCst, SeqCst, |former| Some(former + bytes).filter(|sum| *sum <= limit)).ok()
 }
 
 impl MemoryGrant {

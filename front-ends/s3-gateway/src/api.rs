@@ -21,7 +21,7 @@ use s3s::config::{S3Config, StaticConfigProvider};
 use s3s::dto::*;
 use s3s::route::S3Route;
 use s3s::service::{S3Service, S3ServiceBuilder};
-use s3s::{Body, S3, S3Error, S3ErrorCode, S3Request, S3Response, S3Result};
+use s3s::{Body, S3, S3Error, S3ErrorCode, S3Request, S3Response, S3Result, xml};
 
 use crate::access::AccessKeys;
 use crate::error::{ApiResult, refusal, require};
@@ -29,7 +29,7 @@ use crate::headers::unparsable::{self, VerifiedRequest};
 use crate::headers::{query_pairs, text};
 use crate::limits::XML_BYTES_MAX;
 use crate::store::Requester;
-use crate::xml_body::XmlBody;
+use crate::xml_body::{XmlAnswer, XmlBody};
 
 /// The operations that a public ACL can open to requests without a signature.
 const PUBLIC_OPERATIONS: [&str; 7] =
@@ -39,6 +39,18 @@ type Answer<T> = ApiResult<S3Response<T>>;
 
 fn answer<T>(output: T) -> Answer<T> {
     Ok(S3Response::new(output))
+}
+
+/// Answers with a document that has keys or other text of users. `s3s` would fail on a control
+/// character in it, so it gets an empty output. The fields that are headers are not sent.
+fn xml_answer<T: xml::Serialize + Default>(output: T) -> Answer<T> {
+    let mut bytes = Vec::new();
+    let mut serializer = xml::Serializer::new(&mut bytes);
+    let written = serializer.decl().and_then(|()| output.serialize(&mut serializer));
+    written.map_err(|error| refusal!(InternalError, "{error}"))?;
+    let mut response = S3Response::new(T::default());
+    response.extensions.insert(XmlAnswer(bytes));
+    Ok(response)
 }
 
 fn owner(uid: u32) -> Option<Owner> {
@@ -63,17 +75,25 @@ fn page_size(wanted: Option<i32>, most: usize) -> ApiResult<usize> {
 #[derive(Clone)]
 struct Api(Arc<AccessKeys>);
 
-pub(crate) fn service(keys: Arc<AccessKeys>) -> S3Service {
+/// `url_headers` names the headers that need no signature of their own, because the URL has them.
+pub(crate) fn service(keys: Arc<AccessKeys>, url_headers: Vec<String>) -> S3Service {
     let api = Api(keys);
-    let routes = Routes { api: api.clone(), plain: builder(api.clone()).build() };
-    let mut builder = builder(api);
+    let routes = Routes { api: api.clone(), plain: builder(api.clone(), Vec::new()).build() };
+    let mut builder = builder(api, url_headers);
     builder.set_route(routes);
     builder.build()
 }
 
-fn builder(api: Api) -> S3ServiceBuilder {
+fn builder(api: Api, url_headers: Vec<String>) -> S3ServiceBuilder {
     let mut config = S3Config::default();
     config.xml_max_body_size = XML_BYTES_MAX;
+    config.unsigned_amz_header_allowlist = url_headers;
+    // `x-id` could select another operation than the one that the guard has checked.
+    config.operation_id_routing = false;
+    // `store` checks the size of an upload, also of one that passes through `Routes`.
+    config.put_object_max_size = None;
+    config.custom_route_max_body_size = None;
+    config.normalize_content_length = false;
     let mut builder = S3ServiceBuilder::new(api.clone());
     builder.set_config(Arc::new(StaticConfigProvider::new(Arc::new(config))));
     builder.set_auth(api.clone());
@@ -141,10 +161,15 @@ fn is_rename(method: &Method, uri: &Uri) -> bool {
     method == Method::PUT && query_pairs(uri.query().unwrap_or_default()).any(|(name, _)| name == "renameObject")
 }
 
+/// `s3s` checks the bucket's name and the key's length only if no route takes the request.
+fn has_valid_path(uri: &Uri) -> bool {
+    s3s::path::parse_path_style(&percent_decode_str(uri.path()).decode_utf8_lossy()).is_ok()
+}
+
 #[async_trait]
 impl S3Route for Routes {
     fn is_match(&self, method: &Method, uri: &Uri, headers: &HeaderMap, _: &mut Extensions) -> bool {
-        is_rename(method, uri) || unparsable::is_in(uri, headers)
+        (is_rename(method, uri) || unparsable::is_in(uri, headers)) && has_valid_path(uri)
     }
 
     /// The plain service checks the other requests.

@@ -96,7 +96,9 @@ impl Gateway {
         let scheme = if certificate.is_some() { "https" } else { "http" };
         let url = format!("{scheme}://{}", listener.local_addr().map_err(cannot_listen)?);
         let keys = Arc::new(AccessKeys::new(config.clone(), connect(&config).await?, tasks.closing.clone()));
-        let responder = Arc::new(Responder::new(crate::api::service(keys.clone()), config.clone())?);
+        let service_keys = keys.clone();
+        let new_service = move |url_headers| crate::api::service(service_keys.clone(), url_headers);
+        let responder = Arc::new(Responder::new(Box::new(new_service), config.clone())?);
         let gateway = Gateway { url, keys: keys.clone(), tasks: tasks.clone() };
         // A gateway's certificate sees the root only once a key without a tenant exists.
         if let Ok(None) = keys.connect(&(None, config.root.clone()), User::ROOT).await {

@@ -25,16 +25,22 @@ use tokio::sync::Semaphore;
 
 use self::access_log::{AccessLog, LoggedAnswer, LoggedRequest};
 use self::body::SharedBody;
+use self::guard::CheckedRequest;
 use crate::config::GatewayConfig;
 use crate::error::{ApiResult, GatewayError};
 use crate::headers::{set, text};
 use crate::limits::LARGE_CHUNK_BODIES_MAX;
+use crate::xml_body::XmlAnswer;
 
 /// The operations whose body is an XML document.
 const XML_OPERATIONS: [&str; 5] =
     ["CompleteMultipartUpload", "CreateBucket", "DeleteObjects", "PutBucketTagging", "PutObjectTagging"];
 
+/// Makes a service that accepts the named headers without a signature.
+pub(crate) type ServiceFactory = Box<dyn Fn(Vec<String>) -> S3Service + Send + Sync>;
+
 pub(crate) struct Responder {
+    new_service: ServiceFactory,
     service: S3Service,
     config: Arc<GatewayConfig>,
     access_log: Option<AccessLog>,
@@ -48,10 +54,11 @@ pub(crate) fn failure() -> Response<Body> {
 }
 
 impl Responder {
-    pub fn new(service: S3Service, config: Arc<GatewayConfig>) -> Result<Responder, GatewayError> {
+    pub fn new(new_service: ServiceFactory, config: Arc<GatewayConfig>) -> Result<Responder, GatewayError> {
         let access_log = config.access_log.as_deref().map(AccessLog::open).transpose()?;
         let large_chunk_places = Arc::new(Semaphore::new(LARGE_CHUNK_BODIES_MAX));
-        Ok(Responder { service, config, access_log, large_chunk_places })
+        let service = new_service(Vec::new());
+        Ok(Responder { new_service, service, config, access_log, large_chunk_places })
     }
 
     pub async fn respond(&self, request: Request<Incoming>, client: SocketAddr) -> Response<Body> {
@@ -99,15 +106,17 @@ impl Responder {
         if head.method == Method::OPTIONS {
             return ("Preflight", browsers::preflight(&head.headers, &self.config.cors_origins));
         }
-        let operation = match guard::check(&mut head, &self.config) {
-            Ok(operation) => operation,
+        let CheckedRequest { operation, url_headers } = match guard::check(&mut head, &self.config) {
+            Ok(checked) => checked,
             Err(error) => return (operations::identify(&head).unwrap_or("Unknown"), Err(error)),
         };
         if XML_OPERATIONS.contains(&operation) {
             head.extensions.insert(body.keep_xml());
         }
+        // `s3s` takes the names of the headers that may be unsigned only from a service's settings.
+        let service = if url_headers.is_empty() { &self.service } else { &(self.new_service)(url_headers) };
         // Boxed, because the future is large, and each layer above would copy it.
-        let response = Box::pin(self.service.call(Request::from_parts(head, Body::http_body(body.clone())))).await;
+        let response = Box::pin(service.call(Request::from_parts(head, Body::http_body(body.clone())))).await;
         (operation, Ok(response.unwrap_or_else(|_| failure())))
     }
 }
@@ -133,14 +142,19 @@ fn count(answer: &LoggedAnswer<'_>) {
     }
 }
 
-/// Corrects the answers in which `s3s` differs from S3.
+/// Corrects the answers in which `s3s` differs from S3, or from what the gateway promises.
 fn correct(response: &mut Response<Body>, operation: &str) {
+    if let Some(XmlAnswer(xml)) = response.extensions_mut().remove() {
+        *response.body_mut() = xml.into();
+    }
+    if response.status() == StatusCode::BAD_REQUEST {
+        rename_url_error(response);
+    }
     match operation {
         "HeadObject" if response.status() == StatusCode::OK && response.headers().contains_key("content-range") => {
             *response.status_mut() = StatusCode::PARTIAL_CONTENT;
         }
         "GetObject" | "HeadObject" => {}
-        "GetObjectAttributes" => unquote_etag(response),
         _ => escape_carriage_returns(response),
     }
 }
@@ -158,14 +172,12 @@ fn chunking(headers: &HeaderMap) -> Option<chunks::ChunkCutter> {
     Some(chunks::ChunkCutter::new(!kind.starts_with("UNSIGNED")).within(body_bytes))
 }
 
-/// GetObjectAttributes has its ETag without quotes, and `s3s` always writes them.
-fn unquote_etag(response: &mut Response<Body>) {
+/// The gateway's code for a presigned URL with a missing or malformed field is `InvalidRequest`.
+fn rename_url_error(response: &mut Response<Body>) {
     let Some(bytes) = response.body().bytes() else { return };
     let xml = String::from_utf8_lossy(&bytes);
-    let Some((before, rest)) = xml.split_once("<ETag>") else { return };
-    let Some((etag, after)) = rest.split_once("</ETag>") else { return };
-    let etag = etag.replace("&quot;", "").replace('"', "");
-    *response.body_mut() = format!("{before}<ETag>{etag}</ETag>{after}").into_bytes().into();
+    let xml = xml.replace("<Code>AuthorizationQueryParametersError<", "<Code>InvalidRequest<");
+    *response.body_mut() = xml.into_bytes().into();
 }
 
 fn add_request_id(response: &mut Response<Body>) -> String {

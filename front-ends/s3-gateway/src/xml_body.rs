@@ -1,4 +1,4 @@
-//! The bytes of an XML request, for the checks that `s3s` leaves out.
+//! The bytes of XML bodies, for the checks that `s3s` leaves out and the answers that it refuses.
 
 use std::sync::Arc;
 
@@ -11,6 +11,10 @@ use crate::checksum::{hex, md5_hex};
 use crate::error::{ApiResult, require};
 use crate::headers::text;
 use crate::limits::XML_BYTES_MAX;
+
+/// The body of an answer, which replaces the one of `s3s`. It travels as an extension.
+#[derive(Clone)]
+pub(crate) struct XmlAnswer(pub Vec<u8>);
 
 /// A copy of a body, which grows while `s3s` reads it. It travels as an extension of the request.
 #[derive(Clone, Default)]

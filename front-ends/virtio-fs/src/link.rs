@@ -4,7 +4,7 @@
 //! FUSE session, from `FUSE_INIT` to `FUSE_DESTROY`.
 
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -82,9 +82,7 @@ impl Link {
     }
 
     pub(crate) fn accept(&self) -> io::Result<Link> {
-        let accepted = socket::accept4(self.0.as_raw_fd(), SockFlag::SOCK_CLOEXEC)?;
-        // SAFETY: `accept4` has just made the descriptor, so nothing else owns it.
-        Ok(Link(unsafe { OwnedFd::from_raw_fd(accepted) }))
+        Ok(Link(socket::accept4(&self.0, SockFlag::SOCK_CLOEXEC)?))
     }
 
     pub(crate) fn connect(path: &Path) -> io::Result<Link> {

@@ -91,7 +91,7 @@ impl Histogram {
 
     fn add(&self, seconds: f64) {
         let add_to_sum = |bits| Some((f64::from_bits(bits) + seconds).to_bits());
-        self.sum.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add_to_sum).expect("the update never gives up");
+        self.sum.try_update(Ordering::Relaxed, Ordering::Relaxed, add_to_sum).expect("the update never gives up");
         self.buckets[BUCKETS_SECONDS.partition_point(|bound| *bound < seconds)].fetch_add(1, Ordering::Relaxed);
     }
 

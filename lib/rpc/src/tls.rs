@@ -214,6 +214,7 @@ fn load(files: &TlsFiles) -> Result<RustlsConfig, TlsError> {
     let (roots, chain, key) = (Arc::new(roots), certificates(&files.cert)?, private_key(&files.key)?);
     let holder = chain.first().and_then(CertificateHolder::of);
     let valid_until = validity::of_chain(&chain).map(|info| info.valid_until);
+    #[expect(deprecated, reason = "ring has no post-quantum key exchange")]
     let provider = Arc::new(ring::default_provider());
     let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone()).build();
     let verifier = verifier.map_err(|e| unusable(&files.ca, e.to_string()))?;

@@ -72,7 +72,7 @@ impl Acl {
             return Err(Errno::EINVAL);
         }
         let entries =
-            entries.chunks_exact(ENTRY_BYTES).map(decode_entry).collect::<Option<Vec<_>>>().ok_or(Errno::EINVAL)?;
+            entries.as_chunks().0.iter().map(decode_entry).collect::<Option<Vec<_>>>().ok_or(Errno::EINVAL)?;
         match entries.as_slice() {
             [] => Ok(None),
             valid if is_valid(valid) => Ok(Some(Acl { entries })),
@@ -196,7 +196,7 @@ impl Acl {
     }
 }
 
-fn decode_entry(bytes: &[u8]) -> Option<AclEntry> {
+fn decode_entry(bytes: &[u8; ENTRY_BYTES]) -> Option<AclEntry> {
     let tag = Tag::from_wire(u16::from_le_bytes([bytes[0], bytes[1]]))?;
     let id = u32::from_le_bytes([bytes[4], bytes[5], bytes[6], bytes[7]]);
     let named = matches!(tag, User | Group);

@@ -6,6 +6,7 @@
 //! Trailing bytes are an error.
 
 use std::cell::Cell;
+use std::convert::Infallible;
 
 use serde::de::{DeserializeOwned, Error};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -55,15 +56,17 @@ struct EncodedBytes(Vec<u8>);
 
 impl postcard::ser_flavors::Flavor for EncodedBytes {
     type Output = Vec<u8>;
+    type PushError = Infallible;
+    type FinalizeError = Infallible;
 
     #[inline]
-    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
+    fn try_push(&mut self, byte: u8) -> Result<(), Infallible> {
         self.0.push(byte);
         Ok(())
     }
 
     #[inline]
-    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
+    fn try_extend(&mut self, bytes: &[u8]) -> Result<(), Infallible> {
         // Most numbers are one byte, for which a call of `memcpy` costs more than the encoding.
         match bytes {
             [byte] => self.0.push(*byte),
@@ -72,7 +75,7 @@ impl postcard::ser_flavors::Flavor for EncodedBytes {
         Ok(())
     }
 
-    fn finalize(self) -> postcard::Result<Vec<u8>> {
+    fn finalize(self) -> Result<Vec<u8>, Infallible> {
         Ok(self.0)
     }
 }
@@ -81,7 +84,12 @@ impl postcard::ser_flavors::Flavor for EncodedBytes {
 pub fn decode<T: DeserializeOwned>(format: Format, bytes: &[u8]) -> Result<T, DecodeError> {
     let (&number, rest) = bytes.split_first().ok_or_else(|| DecodeError::Damaged("empty".into()))?;
     let decoded = with_level(format.version(number)?.level, || postcard::take_from_bytes(rest));
-    let (value, left) = decoded.map_err(|e| DecodeError::Damaged(e.to_string()))?;
+    let (value, left) = decoded.map_err(|error| match error {
+        postcard::DeserializerError::Decode(postcard::DecodeError::Pop(_)) => {
+            DecodeError::Damaged("it ends too early".into())
+        }
+        _ => DecodeError::Damaged("it has an invalid value".into()),
+    })?;
     match left.len() {
         0 => Ok(value),
         n => Err(DecodeError::Damaged(format!("{n} bytes too many"))),

@@ -55,9 +55,11 @@ impl ShardMover {
 pub(crate) async fn run(worker: Worker, node: Arc<LocalNode>) {
     let mut changes = node.cluster.changes();
     let mut movers = BTreeMap::new();
-    for number in 0.. {
+    let mut number = 0;
+    loop {
         worker.wait(tokio::time::timeout(INTERVAL, changes.changed())).await;
         worker.infallible_round(survey_and_move(&node, number, &mut movers)).await;
+        number += 1;
     }
 }
 

@@ -28,7 +28,7 @@ impl Parents {
             // An ancestor can vanish, or the path can form a circle, if it is renamed meanwhile.
             let parent = match parent {
                 Err(error) if at != directory && error.errno == Errno::ENOENT => None,
-                parent => Some(parent?).filter(|_| ancestors.len() < ANCESTORS_PER_RENAME_MAX),
+                parent => (ancestors.len() < ANCESTORS_PER_RENAME_MAX).then_some(parent?),
             };
             let parent = parent.ok_or_else(|| FsError::unavailable("a directory above is being moved"))?;
             self.0.insert(at, parent);

@@ -92,7 +92,7 @@ impl Group {
             let wanted: BTreeSet<u64> = unknown.keys().copied().collect();
             unknown.retain(|id, _| present.membership().get_node(id).is_none());
             let unwanted: BTreeSet<u64> =
-                present.membership().learner_ids().filter(|id| !wanted.contains(id)).collect();
+                present.membership().non_write_voter_ids().filter(|id| !wanted.contains(id)).collect();
             if !unwanted.is_empty() {
                 self.change(ChangeMembers::RemoveNodes(unwanted)).await?;
             }
@@ -139,8 +139,7 @@ impl Group {
                 return Ok(());
             }
             self.wake().await.map_err(|e| self.members_error(&e))?;
-            // openraft never cancels a transfer, so a transfer to a node that is not a voter would
-            // leave the group without a leader.
+            // A transfer to a node that is not a voter would stop the group until an election.
             let successor = self.voter_ids().remove(&to).filter(|_| !self.voters_are_changing());
             let successor = successor.ok_or(RaftError::NoVoter { group: self.0.group, to })?;
             self.0.transfer_term.store(self.term(), Ordering::SeqCst);

@@ -6,7 +6,7 @@
 //! of a lease, just as after an append.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::raft::AppendEntriesRequest;
@@ -40,6 +40,8 @@ pub(super) struct Sleep {
     phase: parking_lot::Mutex<Phase>,
     /// This replica does not vote before this time.
     promised_until: parking_lot::Mutex<Instant>,
+    /// Whether this replica may campaign while it is awake. Changed under the lock of `phase`.
+    may_campaign: AtomicBool,
     /// Keeps proposals in order while the first of them wakes the group.
     waking: tokio::sync::Mutex<()>,
     /// Held while a vote is handled, so that no promise is made meanwhile.
@@ -69,6 +71,7 @@ impl Sleep {
         Sleep {
             phase: Phase::Awake { used: Instant::now() }.into(),
             promised_until: promised_until.into(),
+            may_campaign: AtomicBool::new(false),
             waking: tokio::sync::Mutex::default(),
             voting: tokio::sync::Mutex::default(),
         }
@@ -108,7 +111,7 @@ fn idle_position(metrics: &Metrics) -> Option<IdlePosition> {
         && last.leader_id == metrics.vote.leader_id
         && metrics.last_log_index == Some(last.index)
         && members.get_joint_config().len() == 1
-        && members.learner_ids().next().is_none()
+        && members.non_write_voter_ids().next().is_none()
         && metrics.replication.as_ref()?.values().all(|matched| *matched == Some(last));
     is_idle.then_some(IdlePosition { vote: metrics.vote, last })
 }
@@ -120,8 +123,22 @@ impl Group {
     }
 
     fn enter(&self, phase: &mut Phase, next: Phase) {
-        self.0.raft.runtime_config().tick(matches!(next, Phase::Awake { .. } | Phase::Waking));
         *phase = next;
+        self.set_timers(phase);
+    }
+
+    /// Lets the election timer run from now on, except during sleep.
+    pub(super) fn allow_campaigns(&self) {
+        let phase = self.0.sleep.phase.lock();
+        self.0.sleep.may_campaign.store(true, Ordering::Relaxed);
+        self.set_timers(&phase);
+    }
+
+    fn set_timers(&self, phase: &Phase) {
+        let is_awake = matches!(phase, Phase::Awake { .. } | Phase::Waking);
+        let timers = self.0.raft.runtime_config();
+        timers.tick(is_awake);
+        timers.elect(is_awake && self.0.sleep.may_campaign.load(Ordering::Relaxed));
     }
 
     /// Lets the replica sleep or wakes it. Returns the heartbeats that it needs as a leader.
@@ -198,7 +215,7 @@ impl Group {
         let IdlePosition { vote, last } = beat.position;
         let append =
             AppendEntriesRequest { vote, prev_log_id: Some(last), leader_commit: Some(last), entries: Vec::new() };
-        if !self.0.raft.append_entries(append).await.is_ok_and(|answer| answer.is_success()) {
+        if !self.0.raft.append_entries(append).await.is_ok_and(|answer| answer == Ok(Some(last))) {
             return false;
         }
         self.0.sleep.promise(heard + self.0.options.lease());

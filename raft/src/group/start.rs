@@ -67,7 +67,16 @@ impl GroupParts {
 
             let config = Arc::new(config(&options, group)?);
             let holds = Arc::<LogHolds>::default();
-            let senders = Senders { peers, group, id, image_rate, holds: holds.clone(), _alive: alive.clone() };
+            let closing = watch::Sender::new(false);
+            let senders = Senders {
+                peers,
+                group,
+                id,
+                image_rate,
+                holds: holds.clone(),
+                closing: closing.subscribe(),
+                _alive: alive.clone(),
+            };
             let applier = Applier::new(state.clone(), alive.clone());
             let raft = Consensus::build(id.0, config, senders, group_log, applier).await;
             let raft = raft.map_err(|e| RaftError::Stopped { group, detail: e.to_string() })?;
@@ -89,7 +98,7 @@ impl GroupParts {
                 sleep: Sleep::new(Instant::now() + silence.unwrap_or_default()),
                 transfer_term: AtomicU64::new(u64::MAX),
                 proposals: Arc::default(),
-                closing: watch::Sender::new(false),
+                closing,
                 ended: Mutex::new(ended),
                 options,
             });
@@ -107,7 +116,7 @@ impl GroupParts {
 impl Group {
     async fn allow_elections(&self, later: bool, at_once: bool, alive: Alive) -> Result<(), RaftError> {
         if !later {
-            self.0.raft.runtime_config().elect(true);
+            self.allow_campaigns();
             return if at_once { self.elect().await } else { Ok(()) };
         }
         let (inner, until) = (Arc::downgrade(&self.0), self.0.sleep.promised_until());
@@ -118,7 +127,7 @@ impl Group {
                 _ = closing.wait_for(|closing| *closing) => {}
                 () = tokio::time::sleep_until(until) => {
                     if let Some(inner) = inner.upgrade() {
-                        inner.raft.runtime_config().elect(true);
+                        Group(inner).allow_campaigns();
                     }
                 }
             }
@@ -176,13 +185,13 @@ fn config(options: &RaftOptions, group: ShardId) -> Result<Config, RaftError> {
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         api_channel_size: Some(GROUP_QUEUE_MAX),
-        api_batch_capacity: APPEND_ENTRIES_MAX,
+        api_batch_capacity: Some(APPEND_ENTRIES_MAX),
         // Elections are enabled later, when the replica may vote.
         enable_elect: false,
         enable_pre_vote: Some(true),
         // A restarted leader serves nothing before it is elected again: its machine may be behind.
         enable_leader_restore: Some(false),
-        backoff: "100ms 200ms ...1000ms".to_owned(),
+        backoff: Some("100ms 200ms ...1000ms".to_owned()),
         ..Config::default()
     };
     config.validate().map_err(|e| RaftError::Options(e.to_string()))

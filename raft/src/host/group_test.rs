@@ -15,7 +15,8 @@ use crate::error::ProposeError;
 use crate::host::Host;
 use crate::limits::PAYLOAD_BYTES_MAX;
 use crate::raft_types::{LeaderId, Vote};
-use crate::transport::{AddressedMessage, Answer, MESSAGE_VERSION, Message, Solo};
+use crate::transport::Solo;
+use crate::transport::messages::{AddressedMessage, Answer, MESSAGE_VERSION, Message, VoteMessage};
 
 const ONE: NodeId = NodeId(1);
 
@@ -316,8 +317,8 @@ async fn restarted_replica_refuses_votes_during_the_leader_lease() {
         .machine()
         .applied()
         .or(Some(crate::raft_types::LogId { leader_id: LeaderId { term: 98, node_id: 77 }, index: 1_000_000 }));
-    let request = openraft::raft::VoteRequest::new(vote, last);
-    for message in [Message::Vote(request.clone()), Message::PreVote(request.clone())] {
+    let request = VoteMessage { vote, last_log_id: last, is_transfer: false };
+    for message in [Message::Vote(request), Message::PreVote(request)] {
         let message = codec::encode(MESSAGE_VERSION, &AddressedMessage { to: group.raft_id(), message });
         let answer: Answer = codec::decode(Format::RaftMessage, &group.receive(&message).await.unwrap()).unwrap();
         assert!(matches!(answer, Answer::Refused(_)));

@@ -13,7 +13,8 @@ use tokio::time::{Instant, MissedTickBehavior, timeout};
 
 use super::Host;
 use crate::group::sleep::GroupBeat;
-use crate::transport::{MESSAGE_VERSION, PeerAnswer, PeerError, Peers};
+use crate::transport::messages::MESSAGE_VERSION;
+use crate::transport::{PeerAnswer, PeerError, Peers};
 
 /// The group to which these heartbeats are addressed. No shard has this id.
 pub(super) const ALL_GROUPS: ShardId = ShardId(u32::MAX);

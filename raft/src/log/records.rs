@@ -212,7 +212,8 @@ pub(crate) fn encode_entry(entry: &RaftEntry) -> Vec<u8> {
         }
         EntryPayload::Membership(membership) => {
             let record: MembershipRecord = membership.into();
-            postcard::to_extend(&record, value).expect("writing to memory cannot fail")
+            postcard::to_extend(&record, &mut value).expect("writing to memory cannot fail");
+            value
         }
     }
 }
@@ -231,7 +232,7 @@ pub(crate) fn decode_entry(index: u64, value: &[u8]) -> Result<RaftEntry, String
         PROPOSAL => EntryPayload::Normal(Payload(Bytes::copy_from_slice(fields.0))),
         MEMBERSHIP => {
             let (record, left) = postcard::take_from_bytes::<MembershipRecord>(fields.0)
-                .map_err(|e| format!("membership of entry {index}: {e}"))?;
+                .map_err(|_| format!("the membership of entry {index} cannot be decoded"))?;
             Fields(left).end()?;
             EntryPayload::Membership(record.restore()?)
         }

@@ -191,6 +191,9 @@ class Replacement:
         found = {name: metric(self._root, name) for name in counts}
         require(found == counts, f"the mount counts {found}")
         require(os.getxattr(self._mount.point, "pando.lost") == b"0", "files have lost bytes")
+        # The layout of this request depends on what the release has agreed on with the kernel.
+        os.setxattr(self._root, "user.replaced", b"yes")
+        require(os.getxattr(self._root, "user.replaced") == b"yes", "an attribute is not set")
         # The keeper stays at the release, and must go on starting workers of the new build.
         self._mount.crash()
         self._require_worker(self._new)

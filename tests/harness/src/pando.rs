@@ -45,12 +45,10 @@ pub fn binary() -> PathBuf {
     if let Some(path) = std::env::var_os("PANDO_BIN") {
         return path.into();
     }
-    let mut folder = std::env::current_exe().expect("a process knows its program");
-    folder.pop();
-    if folder.ends_with("deps") {
-        folder.pop();
-    }
-    let path = folder.join("pando");
+    let program = std::env::current_exe().expect("a process knows its program");
+    // Cargo puts a test in PROFILE/build/PACKAGE/HASH/out.
+    let builds = program.ancestors().find(|folder| folder.ends_with("build")).unwrap_or(&program);
+    let path = builds.with_file_name("pando");
     assert!(path.exists(), "no {}: build it first, with the profile of this test", path.display());
     path
 }

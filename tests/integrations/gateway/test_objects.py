@@ -97,6 +97,14 @@ class Objects(GatewayTest):
         listing = ElementTree.fromstring(self.key.send("GET", f"/{self.bucket}").body)
         self.assertEqual(listing.findtext(".//{*}Key"), "a\rb")
 
+    def test_a_key_with_a_control_character_fails_no_answer(self):
+        self.put("a\x01b")
+        self.assertEqual(self.keys(), ["a\x01b"])
+        for method, path in (("GET", ""), ("GET", "?versions="), ("POST", "/a\x01b?uploads=")):
+            answer = self.key.send(method, f"/{self.bucket}{path}")
+            self.assertEqual(answer.status, 200, path)
+            self.assertIn(b"<Key>a\x01b</Key>", answer.body)
+
     def test_a_folder_without_objects_is_no_common_prefix(self):
         for step in ("step-1", "step-2"):
             (self.folder / step / "state/empty").mkdir(parents=True)

@@ -131,6 +131,16 @@ class Requests(GatewayTest):
         self.assertEqual(self.send("DELETE", "?metadataConfiguration=")[0], 501)
         self.assertTrue(self.folder.exists())
 
+    def test_the_parameter_x_id_selects_no_operation(self):
+        self.put("k", b"old")
+        self.assertEqual(self.key.send("GET", f"/{self.bucket}/k?x-id=GetObjectAcl").body, b"old")
+        self.assertEqual(self.send("PUT", "k?x-id=PutObjectTagging", b"new")[0], 200)
+        self.assertEqual(self.get("k"), b"new")
+
+    def test_an_upload_with_an_unusual_header_may_be_large(self):
+        self.assertEqual(self.send("PUT", "k", bytes(2 * MIB), {"expires": "0"})[0], 200)
+        self.assertEqual(self.get("k"), bytes(2 * MIB))
+
     def test_the_expected_owner_of_a_bucket_is_checked(self):
         self.put("k", ExpectedBucketOwner="0")
         with self.refused("AccessDenied"):

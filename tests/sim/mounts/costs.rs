@@ -320,11 +320,14 @@ pub async fn new_maps(world: Arc<World>) {
     let messages = async || cluster.measure(sleep(seconds(10))).await.messages();
     let idle = messages().await;
     assert!(idle <= 4 * 10, "{idle}");
-    let leader = world.leader(ShardId(0)).await;
-    let from = if leader == NodeId(1) { NodeId(2) } else { NodeId(1) };
+    let leaders = || join_all((0..SHARDS).map(|shard| world.leader(ShardId(shard))));
+    let before = leaders().await;
+    let from = if before[0] == NodeId(1) { NodeId(2) } else { NodeId(1) };
     world.ask_leader(ShardId(0), pando_types::request::MoveReplica { shard: ShardId(0), from, to: NodeId(4) }).await;
     let moved = cluster.measure(sleep(seconds(2))).await.messages();
-    assert!(moved <= 4 * 2, "{moved}");
+    // Another replica moves back for balance. If that one leads, the mount must find its successor.
+    let new_leaders = before.iter().zip(leaders().await).filter(|(old, new)| *old != new).count() as u64;
+    assert!(new_leaders <= 1 && moved <= 4 * 2 + 5 * new_leaders, "{moved} with {new_leaders} new leaders");
     sleep(seconds(30)).await;
     let (split, ()) = futures::future::join(messages(), world.split(ShardId(1))).await;
     assert!(split <= idle + 5 * u64::from(SHARDS), "{split}");

@@ -24,8 +24,8 @@ pub fn describe(file: &mut (impl Read + Seek), size: u64) -> io::Result<Option<F
     // One half for the directory, and one for the pickle.
     let left_bytes = Cell::new(2 * HEADER_BYTES_MAX);
     let mut archive = zip::ZipArchive::new(BudgetedFile { file, left_bytes: &left_bytes }).map_err(zip_error)?;
-    let is_pickle = |name: &&str| name.split_once('/').is_some_and(|(_, rest)| rest == "data.pkl");
-    let Some(at) = archive.file_names().find(is_pickle).and_then(|name| archive.index_for_name(name)) else {
+    let is_pickle = |name: &[u8]| name.splitn(2, |byte| *byte == b'/').nth(1) == Some(b"data.pkl");
+    let Some(at) = archive.file_names_raw().position(is_pickle) else {
         return Ok(None);
     };
     let (is_stored, has_crc) = {

@@ -52,7 +52,7 @@ pub trait MountQuestions: Send + Sync {
 /// A report gains fields with the feature level, so it has those that both programs know.
 pub(crate) fn encode_status(answer: &StatusAnswer, callers_level: FeatureLevel) -> io::Result<SocketAnswer> {
     let level = callers_level.min(FeatureLevel::NEWEST);
-    let bytes = with_level(level, || postcard::to_stdvec(answer)).map_err(io::Error::other)?;
+    let bytes = with_level(level, || postcard::to_vec(answer)).map_err(io::Error::other)?;
     Ok(SocketAnswer::Status(level, ByteBuf::from(bytes)))
 }
 

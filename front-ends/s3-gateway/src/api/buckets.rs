@@ -6,7 +6,7 @@ use pando_types::{Errno, FileName};
 use s3s::S3Request;
 use s3s::dto::*;
 
-use super::{Answer, answer, owner, page_size, word};
+use super::{Answer, answer, owner, page_size, word, xml_answer};
 use crate::error::{refusal, require, unless};
 use crate::headers::public_access;
 use crate::key::segment;
@@ -43,7 +43,7 @@ impl Requester {
                 _ => return Err(refusal!(BucketAlreadyExists, "the name is taken; choose another")),
             },
         }
-        answer(CreateBucketOutput { location: Some(format!("/{bucket}")) })
+        answer(CreateBucketOutput { location: Some(format!("/{bucket}")), bucket_arn: None })
     }
 
     pub(super) async fn delete_bucket(&self, request: S3Request<DeleteBucketInput>) -> Answer<DeleteBucketOutput> {
@@ -65,7 +65,7 @@ impl Requester {
     ) -> Answer<GetBucketLocationOutput> {
         let location = self.bucket(&request.input.bucket).await?.record.location;
         let region = self.config.region.clone().or(location).filter(|region| region != DEFAULT_REGION);
-        answer(GetBucketLocationOutput { location_constraint: region.map(Into::into) })
+        xml_answer(GetBucketLocationOutput { location_constraint: region.map(Into::into) })
     }
 
     pub(super) async fn get_bucket_versioning(
@@ -102,6 +102,11 @@ impl Requester {
         let is_truncated = buckets.len() > limit;
         buckets.truncate(limit);
         let continuation_token = buckets.last().filter(|_| is_truncated).and_then(|bucket| bucket.name.clone());
-        answer(ListBucketsOutput { buckets: Some(buckets), continuation_token, owner: owner(self.user().uid), prefix })
+        xml_answer(ListBucketsOutput {
+            buckets: Some(buckets),
+            continuation_token,
+            owner: owner(self.user().uid),
+            prefix,
+        })
     }
 }

@@ -6,7 +6,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use s3s::S3Request;
 use s3s::dto::*;
 
-use super::{Answer, answer, etag, owner, page_size, word};
+use super::{Answer, etag, owner, page_size, word, xml_answer};
 use crate::error::{ApiResult, refusal, require};
 use crate::key::time_of_id;
 use crate::limits::{LISTED_UPLOADS_MAX, PAGE_MAX};
@@ -81,7 +81,7 @@ impl Requester {
         let query = query([&input.prefix, &input.delimiter, &input.marker], input.max_keys)?;
         let encoding = KeyEncoding::of(input.encoding_type.as_ref())?;
         let page = self.page(&input.bucket, &query, encoding, true).await?;
-        answer(ListObjectsOutput {
+        xml_answer(ListObjectsOutput {
             name: Some(input.bucket.clone()),
             // SDKs do not decode this field of this operation.
             prefix: Some(query.prefix.into()),
@@ -108,7 +108,7 @@ impl Requester {
         let query = query([&input.prefix, &input.delimiter, &after], input.max_keys)?;
         let encoding = KeyEncoding::of(input.encoding_type.as_ref())?;
         let page = self.page(&input.bucket, &query, encoding, input.fetch_owner == Some(true)).await?;
-        answer(ListObjectsV2Output {
+        xml_answer(ListObjectsV2Output {
             name: Some(input.bucket.clone()),
             prefix: encoding.apply(query.prefix),
             delimiter: encoding.unless_empty(query.delimiter),
@@ -148,7 +148,7 @@ impl Requester {
                 ..Default::default()
             }
         };
-        answer(ListObjectVersionsOutput {
+        xml_answer(ListObjectVersionsOutput {
             name: Some(input.bucket.clone()),
             prefix: encoding.apply(query.prefix),
             delimiter: encoding.unless_empty(query.delimiter),
@@ -199,7 +199,7 @@ impl Requester {
             Some(MultipartUpload { key, upload_id, initiated, owner, initiator, storage_class, ..Default::default() })
         });
         let prefixes = entries.iter().filter(|(_, upload)| upload.is_none());
-        answer(ListMultipartUploadsOutput {
+        xml_answer(ListMultipartUploadsOutput {
             bucket: Some(input.bucket.clone()),
             prefix: encoding.unless_empty(query.prefix),
             delimiter: encoding.unless_empty(query.delimiter),

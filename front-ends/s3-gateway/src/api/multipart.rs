@@ -6,7 +6,7 @@ use pando_client::permission::READ;
 use s3s::S3Request;
 use s3s::dto::*;
 
-use super::{Answer, answer, etag, owner, page_size, word};
+use super::{Answer, answer, etag, owner, page_size, word, xml_answer};
 use crate::checksum::{Algorithm, ObjectChecksum, checksum_field, etag_of_parts, kind_name, with_checksum};
 use crate::error::{ApiResult, refusal, require, unless};
 use crate::headers::{self, Conditions, StatedChecksums, named_algorithm, text};
@@ -18,10 +18,21 @@ use crate::store::uploads::{Upload, no_such_upload, part_name, parts_directory};
 use crate::store::write::WriteTarget;
 use crate::store::{DirectoryCursor, Requester};
 
+/// Whether a part states a checksum that the gateway cannot check.
+fn has_other_checksum(part: &CompletedPart) -> bool {
+    part.checksum_md5.is_some()
+        || part.checksum_sha512.is_some()
+        || part.checksum_xxhash3.is_some()
+        || part.checksum_xxhash64.is_some()
+        || part.checksum_xxhash128.is_some()
+}
+
 /// The parts that a completion names. Of a part that is named twice, the later entry counts.
 fn named_parts(input: &CompleteMultipartUploadInput) -> ApiResult<Vec<&CompletedPart>> {
     let parts = input.multipart_upload.as_ref().and_then(|upload| upload.parts.as_deref()).unwrap_or_default();
     require!(!parts.is_empty(), MalformedXML, "name at least one part");
+    let is_supported = !parts.iter().any(has_other_checksum);
+    require!(is_supported, MalformedXML, "use the checksum CRC32, CRC32C, CRC64NVME, SHA1 or SHA256");
     require!(parts.is_sorted_by_key(|part| part.part_number), InvalidPartOrder, "name the parts in ascending order");
     Ok(parts.chunk_by(|one, next| one.part_number == next.part_number).filter_map(<[_]>::last).collect())
 }
@@ -113,14 +124,15 @@ impl Requester {
         require!(can_be_joined, InvalidRequest, "a checksum of the full object needs a CRC algorithm");
         let plan = UploadPlan { key: key.clone(), uid: self.user().uid, algorithm, is_composite, parts: None };
         let upload_id = Some(self.begin_upload(&target, &plan, &headers::new_record(&headers)?).await?);
-        answer(CreateMultipartUploadOutput {
+        let mut response = xml_answer(CreateMultipartUploadOutput {
             bucket: Some(bucket),
             key: Some(key),
             upload_id,
-            checksum_algorithm: algorithm.and_then(|algorithm| word(algorithm.name())),
-            checksum_type: algorithm.and_then(|_| word(kind_name(is_composite))),
             ..Default::default()
-        })
+        })?;
+        response.output.checksum_algorithm = algorithm.and_then(|algorithm| word(algorithm.name()));
+        response.output.checksum_type = algorithm.and_then(|_| word(kind_name(is_composite)));
+        Ok(response)
     }
 
     pub(super) async fn upload_part(&self, request: S3Request<UploadPartInput>) -> Answer<UploadPartOutput> {
@@ -177,7 +189,7 @@ impl Requester {
             checksum_type: record.checksum.as_ref().and_then(|checksum| word(checksum.kind())),
             ..Default::default()
         };
-        answer(with_checksum!(output, record.checksum))
+        xml_answer(with_checksum!(output, record.checksum))
     }
 
     /// The record of the object, if this upload has made it of these parts.
@@ -246,7 +258,7 @@ impl Requester {
         }
         let (is_truncated, algorithm) = (Some(parts.len() > limit), upload.plan.algorithm);
         parts.truncate(limit);
-        answer(ListPartsOutput {
+        xml_answer(ListPartsOutput {
             bucket: Some(bucket),
             key: Some(key),
             upload_id: Some(upload_id),

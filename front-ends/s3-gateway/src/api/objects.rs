@@ -8,7 +8,7 @@ use percent_encoding::percent_decode_str;
 use s3s::dto::{self, *};
 use s3s::{S3Error, S3ErrorCode, S3Request, S3Response};
 
-use super::{Answer, answer, etag, page_size, word};
+use super::{Answer, answer, etag, page_size, word, xml_answer};
 use crate::checksum::{ObjectChecksum, md5_hex, with_checksum};
 use crate::error::{ApiError, ApiResult, refusal, require};
 use crate::headers::{self, Conditions, StatedChecksums, http_date, precondition_failed, set, text};
@@ -290,6 +290,6 @@ impl Requester {
                 }
             }
         }
-        answer(DeleteObjectsOutput { deleted: Some(deleted), errors: Some(errors), ..Default::default() })
+        xml_answer(DeleteObjectsOutput { deleted: Some(deleted), errors: Some(errors), ..Default::default() })
     }
 }

@@ -7,7 +7,7 @@ use pando_client::permission::{self, READ};
 use s3s::S3Request;
 use s3s::dto::*;
 
-use super::{Answer, answer, owner, word};
+use super::{Answer, answer, owner, word, xml_answer};
 use crate::error::{ApiError, ApiResult, require};
 use crate::headers::{checked_tags, public_access};
 use crate::limits::{BUCKET_TAGS_MAX, OBJECT_TAGS_MAX};
@@ -78,7 +78,7 @@ impl Requester {
         request: S3Request<GetObjectTaggingInput>,
     ) -> Answer<GetObjectTaggingOutput> {
         let object = self.readable_object(&request.input.bucket, &request.input.key).await?;
-        answer(GetObjectTaggingOutput { tag_set: tag_set(object), version_id: None })
+        xml_answer(GetObjectTaggingOutput { tag_set: tag_set(object), version_id: None })
     }
 
     pub(super) async fn put_object_tagging(
@@ -106,7 +106,7 @@ impl Requester {
         if tag_set.is_empty() {
             return Err(ApiError::custom(StatusCode::NOT_FOUND, "NoSuchTagSet", "the bucket has no tags"));
         }
-        answer(GetBucketTaggingOutput { tag_set })
+        xml_answer(GetBucketTaggingOutput { tag_set })
     }
 
     pub(super) async fn put_bucket_tagging(

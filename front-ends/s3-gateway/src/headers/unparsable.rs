@@ -7,7 +7,7 @@
 
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Uri};
 use s3s::auth::Credentials;
-use s3s::dto::{Range, Timestamp, TimestampFormat};
+use s3s::dto::{ETagCondition, Range, Timestamp, TimestampFormat};
 use s3s::{Body, S3Request, TrailingHeaders};
 
 use super::{CONTENT_HEADERS, query_pairs};
@@ -32,8 +32,11 @@ fn is_usual_date(text: &str) -> bool {
     Timestamp::parse(TimestampFormat::HttpDate, text).is_ok()
 }
 
-fn is_unparsable(name: &HeaderName, value: &HeaderValue) -> bool {
+fn is_unparsable(name: &HeaderName, value: &HeaderValue, headers: &HeaderMap) -> bool {
     match name.as_str() {
+        "if-match" | "if-none-match" if headers.contains_key("x-amz-copy-source") => {
+            ETagCondition::parse_http_header(value.as_bytes()).is_err()
+        }
         "range" => !value.to_str().is_ok_and(|range| Range::parse(range).is_ok()),
         "expires" | "if-modified-since" | "if-unmodified-since" => !value.to_str().is_ok_and(is_usual_date),
         name => CONTENT_HEADERS.contains(&name) && value.to_str().is_err(),
@@ -41,12 +44,17 @@ fn is_unparsable(name: &HeaderName, value: &HeaderValue) -> bool {
 }
 
 fn is_unparsable_parameter(name: &str, value: &str) -> bool {
-    name == "response-expires" && !is_usual_date(value)
+    match name {
+        "response-expires" => !is_usual_date(value),
+        // A read ignores these if they have a value, but `s3s` would select another operation.
+        "abac" | "annotation" | "metadataConfiguration" => true,
+        _ => false,
+    }
 }
 
 /// Whether a request has a value that `s3s` would refuse.
 pub(crate) fn is_in(uri: &Uri, headers: &HeaderMap) -> bool {
-    headers.iter().any(|(name, value)| is_unparsable(name, value))
+    headers.iter().any(|(name, value)| is_unparsable(name, value, headers))
         || query_pairs(uri.query().unwrap_or_default()).any(|(name, value)| is_unparsable_parameter(&name, &value))
 }
 
@@ -62,7 +70,7 @@ pub(crate) fn set_aside(request: S3Request<Body>) -> ApiResult<Request<Body>> {
     *second.method_mut() = method;
     *second.uri_mut() = target.parse().map_err(|_| refusal!(InvalidURI, "the URL is too long"))?;
     for (name, value) in &headers {
-        if name.as_str() != "authorization" && !is_unparsable(name, value) {
+        if name.as_str() != "authorization" && !is_unparsable(name, value, &headers) {
             second.headers_mut().append(name, value.clone());
         }
     }

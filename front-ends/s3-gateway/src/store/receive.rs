@@ -34,7 +34,7 @@ impl RequestBody {
 
     async fn next(&mut self) -> ApiResult<Option<Bytes>> {
         let Some(stream) = &mut self.stream else { return Ok(None) };
-        // `s3s` does not export the types of these errors.
+        // The text names the cause, whichever stream of `s3s` has wrapped it.
         stream.next().await.transpose().map_err(|error| match error.to_string() {
             text if text.contains("Sha256Mismatch") => {
                 ApiError::custom(StatusCode::BAD_REQUEST, "XAmzContentSHA256Mismatch", "the body has another SHA-256")

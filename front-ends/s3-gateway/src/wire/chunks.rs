@@ -1,4 +1,4 @@
-//! Keeps the chunks of an `aws-chunked` body small, because `s3s` holds each one in memory.
+//! Keeps the chunks of an `aws-chunked` body small, because `s3s` holds a signed one in memory.
 //!
 //! Some SDKs send a whole object as one unsigned chunk. Each piece of it becomes a chunk of its
 //! own. A signed chunk cannot be cut, so a large one is refused. Not here: signatures and trailers.

@@ -1,13 +1,13 @@
-//! Refuses what `s3s` would accept or ignore: weak signatures, and features that objects lack here.
+//! Refuses weak signatures, and features that objects lack here, before `s3s` sees a request.
 
 use http::request::Parts;
-use http::{HeaderName, HeaderValue, Method};
+use http::{HeaderMap, HeaderName, HeaderValue, Method};
 
 use super::operations;
 use crate::checksum::Algorithm;
 use crate::config::GatewayConfig;
 use crate::error::{ApiResult, refusal, require};
-use crate::headers::{public_access, query_pairs, text};
+use crate::headers::{public_access, query_pairs, set, text};
 use crate::limits::PRESIGNED_SECONDS_MAX;
 use crate::record::PublicAccess;
 
@@ -65,8 +65,14 @@ const URL_PARAMETERS: &[&str] = &[
 ];
 const CHECKSUM_SETTINGS: [&str; 3] = ["x-amz-checksum-algorithm", "x-amz-checksum-mode", "x-amz-checksum-type"];
 
-/// Returns the name of the operation. Afterwards the headers include those that the URL holds.
-pub(super) fn check(request: &mut Parts, config: &GatewayConfig) -> ApiResult<&'static str> {
+pub(super) struct CheckedRequest {
+    pub operation: &'static str,
+    /// The names of the headers that were taken from the URL.
+    pub url_headers: Vec<String>,
+}
+
+/// Afterwards the headers include those that the URL holds.
+pub(super) fn check(request: &mut Parts, config: &GatewayConfig) -> ApiResult<CheckedRequest> {
     let query: Vec<(String, String)> = query_pairs(request.uri.query().unwrap_or_default()).collect();
     let is_form = text(&request.headers, "content-type")
         .is_some_and(|kind| kind.trim().to_ascii_lowercase().starts_with("multipart/form-data"));
@@ -82,17 +88,35 @@ pub(super) fn check(request: &mut Parts, config: &GatewayConfig) -> ApiResult<&'
     );
     require!(!request.uri.path().starts_with("//"), InvalidURI, "the path begins with the name of a bucket");
     check_signature(request, &query, config)?;
-    add_headers_of_url(request, &query)?;
+    sort_signed_headers(&mut request.headers);
+    let url_headers = add_headers_of_url(request, &query)?;
     check_features(request, config)?;
-    operations::identify(request)
+    let operation = operations::identify(request)?;
+    Ok(CheckedRequest { operation, url_headers })
 }
 
 fn parameter<'a>(query: &'a [(String, String)], wanted: &str) -> Option<&'a str> {
     query.iter().find(|(name, _)| name == wanted).map(|(_, value)| &**value)
 }
 
+/// A signature covers the headers in sorted order, but `s3s` takes them as the client lists them.
+fn sort_signed_headers(headers: &mut HeaderMap) {
+    let Some(authorization) = text(headers, "authorization") else { return };
+    let Some((before, rest)) = authorization.split_once("SignedHeaders=") else { return };
+    let Some((names, after)) = rest.split_once(',') else { return };
+    if names.split(';').is_sorted() {
+        return;
+    }
+    let mut names: Vec<&str> = names.split(';').collect();
+    names.sort_unstable();
+    let sorted = format!("{before}SignedHeaders={},{after}", names.join(";"));
+    set(headers, "authorization", &sorted);
+}
+
 /// Some SDKs move the `x-amz-` headers into the URL that they presign. The signature covers them.
-fn add_headers_of_url(request: &mut Parts, query: &[(String, String)]) -> ApiResult<()> {
+/// Returns their names.
+fn add_headers_of_url(request: &mut Parts, query: &[(String, String)]) -> ApiResult<Vec<String>> {
+    let mut names = Vec::new();
     for (name, value) in query {
         let name = name.to_ascii_lowercase();
         if name.strip_prefix("x-amz-").is_none_or(|rest| URL_PARAMETERS.contains(&rest)) {
@@ -104,8 +128,9 @@ fn add_headers_of_url(request: &mut Parts, query: &[(String, String)]) -> ApiRes
         let is_consistent = request.headers.get(&header).is_none_or(|given| *given == value);
         require!(is_consistent, InvalidArgument, "{name} has two different values");
         request.headers.try_insert(header, value).map_err(|_| malformed())?;
+        names.push(name);
     }
-    Ok(())
+    Ok(names)
 }
 
 fn check_signature(request: &Parts, query: &[(String, String)], config: &GatewayConfig) -> ApiResult<()> {
@@ -148,6 +173,8 @@ fn check_signed(
         let is_signed = || signed.unwrap_or_default().split(';').any(|signed| signed == name);
         require!(!needs_signature || is_signed(), AccessDenied, "the header {name} is not signed");
     }
+    let is_base64 = text(&request.headers, "x-amz-content-sha256").is_some_and(|digest| digest.ends_with('='));
+    require!(!is_base64, SignatureDoesNotMatch, "write x-amz-content-sha256 in hexadecimal digits");
     Ok(())
 }
 

@@ -38,7 +38,9 @@ fn load((chain, key): &(PathBuf, PathBuf)) -> Result<TlsAcceptor, GatewayError> 
         certificates.ok().filter(|all| !all.is_empty()).ok_or_else(|| unusable(chain, &"it has no certificate"))?;
     let secret =
         PrivateKeyDer::from_pem_slice(read(key)?.as_bytes()).map_err(|_| unusable(key, &"it has no private key"))?;
-    let config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
+    #[expect(deprecated, reason = "ring has no post-quantum key exchange")]
+    let provider = Arc::new(ring::default_provider());
+    let config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .and_then(|builder| builder.with_no_client_auth().with_single_cert(certificates, secret));
     match config {

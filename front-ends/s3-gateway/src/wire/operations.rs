@@ -111,6 +111,9 @@ pub(super) fn identify(request: &Parts) -> ApiResult<&'static str> {
             "the gateway does not offer an operation with the parameter {name:?}"
         );
     }
+    // MinIO's clients listen for notifications with this parameter, and would get a listing.
+    let is_listening = *operation == "ListObjects" && query.iter().any(|(name, _)| name == "events");
+    require!(!is_listening, NotImplemented, "the gateway does not offer notifications");
     let is_copy = request.headers.contains_key("x-amz-copy-source");
     Ok(match *operation {
         "PutObject" if is_copy => "CopyObject",
@@ -158,6 +161,7 @@ mod tests {
         for (method, uri) in [("PUT", "/b/k?partNumber=2"), ("PUT", "/b/k?uploadId=2"), ("DELETE", "/b?t=17")] {
             assert_eq!(operation(method, uri), None, "{method} {uri}");
         }
+        assert_eq!(operation("GET", "/b?events=s3:ObjectCreated:*"), None);
         assert_eq!(operation("PATCH", "/b/k"), None);
     }
 }

@@ -29,7 +29,7 @@ impl CrashPoint {
     #[inline]
     pub(super) fn count_change(&self) {
         let count_down = |left: u64| left.checked_sub(1);
-        if self.changes_left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, count_down) == Ok(1) {
+        if self.changes_left.try_update(Ordering::Relaxed, Ordering::Relaxed, count_down) == Ok(1) {
             self.crash();
         }
     }

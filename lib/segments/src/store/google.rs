@@ -47,6 +47,8 @@ impl GoogleBucket {
         let mut builder = GoogleCloudStorageBuilder::new()
             .with_bucket_name(name)
             .with_http_connector(HttpTransport::plain(route)?)
+            // Batches belong to the JSON API, which an endpoint for the XML API may lack.
+            .with_disable_bulk_delete(true)
             .with_retry(no_retry());
         let credentials = keys::find(&store, environment, route == Route::Http)?.map(Credentials::new);
         if let Some(endpoint) = &endpoint {

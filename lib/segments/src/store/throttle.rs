@@ -45,12 +45,12 @@ impl Throttle {
     }
 
     pub(super) fn note_success(&self) {
-        let _ = self.busy_score.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |score| score.checked_sub(1));
+        let _ = self.busy_score.try_update(Ordering::Relaxed, Ordering::Relaxed, |score| score.checked_sub(1));
     }
 
     pub(super) fn note_busy(&self) {
         let raise = |score: u32| OVERLOAD_SCORE.min(score + BUSY_WEIGHT);
-        let before = self.busy_score.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |score| Some(raise(score)));
+        let before = self.busy_score.try_update(Ordering::Relaxed, Ordering::Relaxed, |score| Some(raise(score)));
         if before.is_ok_and(|score| raise(score) == OVERLOAD_SCORE) {
             self.slow_down();
         }

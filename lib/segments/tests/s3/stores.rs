@@ -186,10 +186,12 @@ fn https_mock(folder: &std::path::Path, respond: fn(&str) -> String) -> Mock {
                      -subj /CN=mock -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE";
     let made = Command::new("openssl").args(arguments.split(' ')).current_dir(folder).output();
     assert!(made.expect("openssl is installed").status.success());
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    #[expect(deprecated, reason = "ring has no post-quantum key exchange")]
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
     let chain = vec![CertificateDer::from_pem_file(folder.join("cert.pem")).unwrap()];
     let key = PrivateKeyDer::from_pem_file(folder.join("key.pem")).unwrap();
-    let config = Arc::new(rustls::ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key).unwrap());
+    let builder = rustls::ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
+    let config = Arc::new(builder.with_no_client_auth().with_single_cert(chain, key).unwrap());
     Mock::of_connections(move |stream| {
         mock::exchange(
             rustls::StreamOwned::new(rustls::ServerConnection::new(config.clone()).unwrap(), stream),

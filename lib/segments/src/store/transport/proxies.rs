@@ -63,7 +63,7 @@ impl Proxy {
             return None;
         }
         let text = url.as_ref().map_or(PLACEHOLDER_URL, Url::as_str);
-        let matcher = Matcher::builder().all(text).no(excludes).build();
+        let matcher = Matcher::builder().all(text).no(excludes).build_lossy();
         Some(Proxy { matcher, error: url.err() })
     }
 

@@ -95,10 +95,12 @@ struct Identity {
 
 impl Identity {
     fn new() -> Identity {
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        #[expect(deprecated, reason = "ring has no post-quantum key exchange")]
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
         let made = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
         let key = PrivateKeyDer::Pkcs8(made.signing_key.serialize_der().into());
-        let config = ServerConfig::builder().with_no_client_auth().with_single_cert(vec![made.cert.der().clone()], key);
+        let builder = ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
+        let config = builder.with_no_client_auth().with_single_cert(vec![made.cert.der().clone()], key);
         let bundle = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&bundle, made.cert.pem()).unwrap();
         Identity { acceptor: Arc::new(config.unwrap()).into(), pem: made.cert.pem(), bundle }

@@ -24,9 +24,11 @@ pub(super) fn client_config(
     needs_tls: bool,
 ) -> Result<ClientConfig, SegmentError> {
     // Fails only if the process has chosen its provider already.
+    #[expect(deprecated, reason = "ring has no post-quantum key exchange")]
     let _ = rustls::crypto::ring::default_provider().install_default();
-    let builder = ClientConfig::builder();
-    let provider = builder.crypto_provider().clone();
+    let provider = CryptoProvider::get_default().expect("a provider is installed").clone();
+    let builder = ClientConfig::builder_with_provider(provider.clone()).with_safe_default_protocol_versions();
+    let builder = builder.expect("the provider has TLS 1.2 and 1.3");
     let mut roots = extra_roots(environment, profile, needs_tls)?;
     let uses_system = environment.flag("AWS_DISABLE_SYSTEM_CERTIFICATES")? != Some(true);
     if environment.flag("AWS_ALLOW_INVALID_CERTIFICATES")? == Some(true) {
