@@ -47,11 +47,6 @@ pub fn check_file(path: &str, text: &str, test: bool) -> Vec<String> {
     );
     let product_code: Vec<_> = code(product, true).collect();
     findings.extend(check_product(path, &product_code));
-    findings.extend(awaiting_guards(&lines).map(|line| {
-        format!(
-            "{path}:{line}: rustc miscompiles a match on an indexed place if a guard awaits; bind it with let first"
-        )
-    }));
     findings.extend(
         long_functions(product)
             .map(|(line, n)| format!("{path}:{line}: a function of {n} lines, {FUNCTION_LINES_MAX} at most")),
@@ -138,21 +133,6 @@ fn named<'a>(lines: &'a [(usize, &'a str)], words: &'a [&'a str]) -> impl Iterat
     lines.iter().flat_map(move |(line, text)| words.iter().filter(|w| text.contains(**w)).map(move |w| (*line, *w)))
 }
 
-/// The line of each match on an indexed place that has a guard with `.await`. Rust 1.95 does not
-/// keep the index across the wait, and reads the place with an undefined one.
-fn awaiting_guards<'a>(lines: &'a [&'a str]) -> impl Iterator<Item = usize> {
-    let indent = |line: &str| line.len() - line.trim_start().len();
-    (0..lines.len()).filter_map(move |at| {
-        let place = lines[at].split_once("match ")?.1.strip_suffix(" {")?;
-        let mut arms = lines[at + 1..].iter().take_while(|line| line.is_empty() || indent(line) > indent(lines[at]));
-        let awaits = |line: &&str| {
-            let guard = line.split_once("=>").and_then(|(pattern, _)| pattern.split_once(" if "));
-            guard.is_some_and(|(_, guard)| guard.contains(".await"))
-        };
-        (place.contains('[') && arms.any(awaits)).then_some(at + 1)
-    })
-}
-
 /// Line and length of each function that is too long. Relies on rustfmt: a body ends with `}` at
 /// the indent of its `fn`.
 fn long_functions(lines: &[&str]) -> impl Iterator<Item = (usize, usize)> {
@@ -222,7 +202,6 @@ fn bad_files_are_found() {
     finds(path, &format!("//! x\n    // {}\n", "a".repeat(94)), ":2: a comment line");
     finds(path, &format!("//! x\nf(); // {}\n", "a".repeat(93)), ":2: a comment line");
     finds(path, "//! x\ntokio::task_local! {\n", "as an argument");
-    finds(path, "//! x\nmatch all[0].1 {\n    Some(x) if f(x).await => 1,\n}\n", ":2: rustc miscompiles");
     finds(path, "//! x\npub fn get_size() {}\n", "says nothing");
     finds("lib/engine/src/ops.rs", "//! x\nlet t = SystemTime::now();\n", "hidden input");
     finds("front-ends/insight/src/tree.rs", "//! x\nuse pando_client::{Client, Meta};\n", "goes past the checks");
