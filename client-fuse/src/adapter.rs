@@ -283,7 +283,7 @@ impl Filesystem for Adapter {
                 reply::written(reply, result);
                 CLIENT.operations.add("write", began.elapsed());
                 drop(running);
-                self.busy_poll.after_write(data.len());
+                self.busy_poll.after_write(offset, data.len());
                 self.gate.leave();
             }
             None => {

@@ -47,8 +47,8 @@ impl BusyPoll {
     }
 
     /// Call it on fuser's thread after the reply to a write.
-    pub(crate) fn after_write(&self, bytes: usize) {
-        if bytes <= WRITE_BYTES_MAX
+    pub(crate) fn after_write(&self, offset: u64, bytes: usize) {
+        if is_in_series(offset, bytes)
             && let Some(device) = self.device.get()
             && let Ok(_polling) = self.pollers.try_acquire()
             && !self.backoff.lock().skips_write()
@@ -72,6 +72,12 @@ impl BusyPoll {
         }
         true
     }
+}
+
+/// Whether more small writes may follow. A write at the start is often the only one of its file,
+/// and a poll would take a core from the threads that commit such files.
+fn is_in_series(offset: u64, bytes: usize) -> bool {
+    offset > 0 && bytes <= WRITE_BYTES_MAX
 }
 
 /// Skips more and more polls while they find nothing.
@@ -111,6 +117,13 @@ mod tests {
             }
         }
         polls
+    }
+
+    #[test]
+    fn only_a_small_write_past_the_start_is_in_a_series() {
+        assert!(is_in_series(4096, 4096));
+        assert!(!is_in_series(0, 4096));
+        assert!(!is_in_series(4096, 1 << 20));
     }
 
     #[test]
