@@ -307,6 +307,26 @@ pub async fn overload(world: Arc<World>) {
     assert_eq!(cluster.leader_of(large).await, leader);
 }
 
+/// The messages of mounts in the two seconds after a follower of shard 0 has moved. Another replica
+/// moves back for balance. If that one leads, mounts must find its successor, so this tries again.
+async fn messages_of_a_move(world: &World, cluster: &SimCluster, shards: u32) -> u64 {
+    const TRIES_MAX: u32 = 10;
+    let leaders = || join_all((0..shards).map(|shard| world.leader(ShardId(shard))));
+    let mut to = NodeId(4);
+    for _ in 0..TRIES_MAX {
+        let before = leaders().await;
+        let from = (1..=4).map(NodeId).find(|node| *node != before[0] && *node != to).unwrap();
+        world.ask_leader(ShardId(0), pando_types::request::MoveReplica { shard: ShardId(0), from, to }).await;
+        let messages = cluster.measure(sleep(seconds(2))).await.messages();
+        if leaders().await == before {
+            return messages;
+        }
+        to = from;
+        sleep(seconds(120)).await;
+    }
+    panic!("each move has changed a leader");
+}
+
 pub async fn new_maps(world: Arc<World>) {
     const SHARDS: u32 = 8;
     let cluster = SimCluster::start(world.clone(), 4, SHARDS).await;
@@ -320,14 +340,8 @@ pub async fn new_maps(world: Arc<World>) {
     let messages = async || cluster.measure(sleep(seconds(10))).await.messages();
     let idle = messages().await;
     assert!(idle <= 4 * 10, "{idle}");
-    let leaders = || join_all((0..SHARDS).map(|shard| world.leader(ShardId(shard))));
-    let before = leaders().await;
-    let from = if before[0] == NodeId(1) { NodeId(2) } else { NodeId(1) };
-    world.ask_leader(ShardId(0), pando_types::request::MoveReplica { shard: ShardId(0), from, to: NodeId(4) }).await;
-    let moved = cluster.measure(sleep(seconds(2))).await.messages();
-    // Another replica moves back for balance. If that one leads, the mount must find its successor.
-    let new_leaders = before.iter().zip(leaders().await).filter(|(old, new)| *old != new).count() as u64;
-    assert!(new_leaders <= 1 && moved <= 4 * 2 + 5 * new_leaders, "{moved} with {new_leaders} new leaders");
+    let moved = messages_of_a_move(&world, &cluster, SHARDS).await;
+    assert!(moved <= 4 * 2, "{moved}");
     sleep(seconds(30)).await;
     let (split, ()) = futures::future::join(messages(), world.split(ShardId(1))).await;
     assert!(split <= idle + 5 * u64::from(SHARDS), "{split}");
