@@ -11,6 +11,15 @@ pub const DELETED_SUFFIX: &str = "deleted";
 /// `.NAME.replaced` is a checkpoint whose step is saved again.
 pub const REPLACED_SUFFIX: &str = "replaced";
 
+/// Begins the name of a copy that a clone or a restore has not published yet.
+pub const UNPUBLISHED_PREFIX: &str = ".pando-copy";
+
+/// Whether an entry may leave this name although it is damaged, within its directory or to the one
+/// above. So the damage of a copy can be recorded before the copy appears.
+pub fn is_unpublished_name(name: &FileName) -> bool {
+    name.as_bytes().starts_with(UNPUBLISHED_PREFIX.as_bytes())
+}
+
 /// Whether a directory with damaged files may take this name within its parent. Such a rename
 /// withdraws the files, and publishes nothing.
 pub fn is_withdrawn_name(name: &FileName) -> bool {

@@ -1,13 +1,14 @@
 //! Clones a file or a tree. The copy shares the stored bytes with its source.
 //!
 //! Not here: the cloning algorithm (`Meta::clone_trees`), temporary files (`clone_directory.rs`).
-//! Invariant: the target appears atomically, and never replaces an existing file.
+//! Invariant: the target appears atomically and with its damage, and replaces no existing file.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use pando_client::{CloneProgress, Others, Tls};
+use pando_types::damage::UNPUBLISHED_PREFIX;
 use pando_types::{FileName, InodeId, NamedSnapshot};
 
 use crate::clone_directory::CloneDirectory;
@@ -17,7 +18,7 @@ use crate::error::{PathContext, Result, WorkflowError};
 use crate::mount_path::{MountPath, SNAPSHOTS, canonicalize_parent, must_be_writable};
 
 /// The name of the copy inside its temporary directory.
-pub(crate) const TEMPORARY_NAME: &str = "tree";
+pub(crate) const TEMPORARY_NAME: &str = UNPUBLISHED_PREFIX;
 
 /// A finished clone.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -118,7 +119,8 @@ async fn clone_inode(
         Ok::<_, WorkflowError>(copied.damaged)
     };
     let damaged = watch.run(&progress, work).await.ok_or(WorkflowError::CloneCancelled)??;
+    let damaged = damaged_copies::find(from, temporary.path(), damaged).await?;
+    damaged_copies::mark(from, &damaged).await?;
     temporary.publish(TEMPORARY_NAME, target)?;
-    damaged_copies::mark(from, &[target.to_owned()], damaged).await?;
     Ok(ClonedTree { path: target.into(), counts: CloneCounts::of(&progress) })
 }

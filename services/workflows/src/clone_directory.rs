@@ -103,6 +103,10 @@ impl CloneDirectory {
         Ok(inode)
     }
 
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
     /// A path that leads to the directory even if a user renames it or its ancestors.
     pub fn fixed_path(&self) -> PathBuf {
         format!("/proc/self/fd/{}", self.directory.as_raw_fd()).into()

@@ -1,4 +1,4 @@
-//! Records the damage of the copies that a clone or a restore has published.
+//! Records the damage of the copies that a clone or a restore is about to publish.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -12,20 +12,24 @@ use crate::error::{PathContext, Result};
 use crate::file_walk::search_tree;
 use crate::mount_path::MountPath;
 
+const ACTION: &str = "record the damaged copies in";
+
 /// `copies` are those whose originals were damaged in the snapshot. An original may also have been
-/// staged then, and be lost now. So while the cluster knows of such a loss, `tops` are searched.
-pub(crate) async fn mark(mount: &MountPath, tops: &[PathBuf], mut copies: Vec<InodeId>) -> Result<()> {
-    const ACTION: &str = "record the damaged copies in";
+/// staged then, and be lost now. So while the cluster knows of such a loss, `top` is searched.
+pub(crate) async fn find(mount: &MountPath, top: &Path, mut copies: Vec<InodeId>) -> Result<Vec<InodeId>> {
     if has_lost_staged_data(mount).await.context(ACTION, &mount.path)? {
-        for top in tops {
-            for file in unreadable_files(top).context("check", top)? {
-                copies.push(mount.inode_at(&file).await?);
-            }
+        for file in unreadable_files(top).context("check", top)? {
+            copies.push(mount.inode_at(&file).await?);
         }
     }
     copies.sort_unstable();
     copies.dedup();
-    mount.meta.mark_damaged_copies(&copies).await.context(ACTION, &mount.path)
+    Ok(copies)
+}
+
+/// From here on, only an unpublished name lets the copies, or a tree with them, be renamed.
+pub(crate) async fn mark(mount: &MountPath, copies: &[InodeId]) -> Result<()> {
+    mount.meta.mark_damaged_copies(copies).await.context(ACTION, &mount.path)
 }
 
 async fn has_lost_staged_data(mount: &MountPath) -> std::result::Result<bool, FsError> {

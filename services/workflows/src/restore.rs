@@ -17,6 +17,7 @@ use std::time::SystemTime;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use pando_client::meta::clone::{CopiedDirectory, NotableCopies};
 use pando_client::{Change, CloneProgress, Detail, Difference, Others, Tls};
+use pando_types::damage::UNPUBLISHED_PREFIX;
 use pando_types::project::ProjectReport;
 use pando_types::{Errno, FileKind, FileName, FsError, InodeId, ProjectId};
 
@@ -28,6 +29,9 @@ use crate::error::{PathContext, Result, WorkflowError};
 use crate::limits::RESTORE_PARALLEL_MAX;
 use crate::mount_path::{MountPath, SNAPSHOTS, must_be_writable};
 use crate::{damaged, damaged_copies, snapshot};
+
+/// A directory, and a name in it.
+type Position = (InodeId, FileName);
 
 /// A finished restore.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -198,9 +202,8 @@ impl Restore<'_> {
                     let restored = self.top.meta.restore_settings(directory).await;
                     restored.context("restore the quotas below", &self.top.path)?;
                 }
-                self.publish(group, temporary).await?;
-                let restored: Vec<PathBuf> = group.paths.iter().map(|path| self.top.path.join(path)).collect();
-                damaged_copies::mark(self.top, &restored, notable.damaged).await?;
+                let damaged = damaged_copies::find(self.top, temporary.path(), notable.damaged).await?;
+                self.publish(group, temporary, &damaged).await?;
             }
             self.restore_settings_of_remade(&plan.touched_directories).await?;
             self.restore_attributes(&plan.touched_directories).await
@@ -324,12 +327,27 @@ impl Restore<'_> {
     }
 
     /// Renames each copy of a group to its path.
-    async fn publish(&self, group: &CopyGroup, temporary: CloneDirectory) -> Result<()> {
+    async fn publish(&self, group: &CopyGroup, temporary: CloneDirectory, damaged: &[InodeId]) -> Result<()> {
         let from = temporary.inode(self.top).await?;
+        if damaged.is_empty() {
+            return self.rename_all(group, |index, target| [(from, copy_name(index)), target]).await;
+        }
+        // A damaged file cannot enter another directory, so the copies wait beside their targets.
+        self.rename_all(group, |index, (parent, _)| {
+            [(from, copy_name(index)), (parent, unpublished_name(from, index))]
+        })
+        .await?;
+        damaged_copies::mark(self.top, damaged).await?;
+        self.rename_all(group, |index, target| [(target.0, unpublished_name(from, index)), target]).await
+    }
+
+    /// `names` gives the old and the new name of a copy, from its index and its path.
+    async fn rename_all(&self, group: &CopyGroup, names: impl Fn(usize, Position) -> [Position; 2]) -> Result<()> {
+        let names = &names;
         let renames = stream::iter(0..group.paths.len()).map(|index| async move {
             let path = &group.paths[index];
-            let target = self.parent_and_name(path).await?;
-            self.top.meta.replace((from, copy_name(index)), target).await.context("restore", path)
+            let [old, new] = names(index, self.parent_and_name(path).await?);
+            self.top.meta.replace(old, new).await.context("restore", path)
         });
         renames.buffer_unordered(RESTORE_PARALLEL_MAX).try_collect().await
     }
@@ -365,7 +383,7 @@ impl Restore<'_> {
         Ok(())
     }
 
-    async fn parent_and_name(&self, path: &Path) -> Result<(InodeId, FileName)> {
+    async fn parent_and_name(&self, path: &Path) -> Result<Position> {
         let name = FileName::new(path.file_name().unwrap_or_default().as_bytes()).map_err(FsError::user);
         Ok((self.top.inode_below(path.parent().unwrap_or(path)).await?, name.context("restore", path)?))
     }
@@ -386,4 +404,8 @@ impl Restore<'_> {
 
 fn copy_name(index: usize) -> FileName {
     FileName::new(index.to_string().as_bytes()).expect("digits are a valid name")
+}
+
+fn unpublished_name(temporary: InodeId, index: usize) -> FileName {
+    FileName::new(format!("{UNPUBLISHED_PREFIX}-{}-{index}", temporary.0).as_bytes()).expect("the name is short")
 }

@@ -22,6 +22,7 @@ use std::path::{Path, PathBuf};
 
 use pando_client::{CloneProgress, Meta, Others, Pool, RetryPolicy, Tls};
 use pando_types::command::{Rename, RenameMode};
+use pando_types::damage::UNPUBLISHED_PREFIX;
 use pando_types::project::{ProjectChange, Quota, TenantName};
 use pando_types::{Errno, FsError, InodeId};
 use parking_lot::Mutex;
@@ -358,20 +359,21 @@ async fn clone_into(outer: Directory<'_>, source: InodeId) -> Result<()> {
     // An earlier try may have left a part. It is removed name by name, which frees its quota now.
     outer.meta.remove_tree(outer.inode, &name_of(INCOMPLETE)).await?;
     let scratch = outer.make(INCOMPLETE, VOLUMES_ACCESS).await?;
-    let sources = vec![(source, name_of(DATA))];
+    let sources = vec![(source, name_of(UNPUBLISHED_PREFIX))];
     let progress = CloneProgress::default();
     let copied =
         outer.meta.clone_trees_and_find(sources, scratch.inode, Others::Apart, &progress, &BTreeSet::new()).await?;
+    outer.meta.mark_damaged_copies(&copied.damaged).await?;
     let rename = Rename {
         parent: scratch.inode,
-        name: name_of(DATA),
+        name: name_of(UNPUBLISHED_PREFIX),
         new_parent: outer.inode,
         new_name: name_of(DATA),
         mode: RenameMode::NoReplace,
         unheld: None,
     };
     outer.meta.rename(rename).await?;
-    Ok(outer.meta.mark_damaged_copies(&copied.damaged).await?)
+    Ok(())
 }
 
 async fn quota_of(directory: Directory<'_>) -> Result<Quota> {

@@ -25,6 +25,27 @@ fn unmark_command(world: &World, inode: InodeId) -> Command {
 }
 
 #[test]
+fn damaged_copy_is_published_only_where_it_gains_no_ancestor() {
+    let mut world = World::new();
+    let run = world.dir(ROOT, "run");
+    let aside = world.dir(run, "aside");
+    let temporary = world.dir(run, "temporary");
+    let tree = world.dir(temporary, ".pando-copy");
+    for (parent, text) in [(tree, "model"), (run, ".pando-copy-1")] {
+        let file = world.file(parent, text);
+        lose(&mut world, file, 0, 10);
+    }
+    for (from, new) in [((temporary, ".pando-copy"), "step"), ((run, ".pando-copy-1"), "model")] {
+        assert_eq!(world.rename(from, (aside, new), RenameMode::Replace), REFUSED);
+        assert!(matches!(world.rename(from, (run, new), RenameMode::Replace), Reply::Renamed { .. }));
+        assert_eq!(world.rename((run, new), (run, "again"), RenameMode::Replace), REFUSED);
+        assert_eq!(world.rename((run, new), (run, ".pando-copy"), RenameMode::Replace), REFUSED);
+    }
+    assert_eq!(world.rmdir(run, "temporary"), Reply::Done);
+    world.fsck();
+}
+
+#[test]
 fn damaged_file_and_the_directories_of_all_its_names_get_no_new_name() {
     let mut world = World::new();
     let run = world.dir(ROOT, "run");

@@ -134,7 +134,7 @@ impl SourceFile {
         if inode.head.is_dir() {
             return Err(Errno::EISDIR.into());
         }
-        // A damaged copy could not be renamed into place, so the client marks it afterwards.
+        // The client marks the copy of such a file, which takes requests to other shards.
         damage::refuse_damaged(&inode.head)?;
         let extents = extents::within(view, id, (0, u64::MAX), EXTENTS_PER_COMMIT_MAX + 1)?;
         let (mut found, prefix) = (Vec::new(), xattrs::prefix(id));

@@ -1,8 +1,8 @@
 //! Records the data that files have lost, and ends those records when the data is replaced.
 //!
 //! Not here: marks in other shards, and finding the marks that are outdated (metaserver).
-//! Invariant: a damaged file and a marked directory keep their parents. So the marks that were set
-//! at the time of the damage cover the file's ancestors for as long as it lasts.
+//! Invariant: a damaged file and a marked directory gain no ancestor. So the marks that were set at
+//! the time of the damage cover the file's ancestors for as long as it lasts.
 
 use std::collections::BTreeSet;
 

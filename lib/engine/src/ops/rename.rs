@@ -2,7 +2,7 @@
 //! `vfs_rename`).
 
 use pando_types::command::{Rename, RenameMode};
-use pando_types::damage::is_withdrawn_name;
+use pando_types::damage::{is_unpublished_name, is_withdrawn_name};
 use pando_types::limits::SUBDIRECTORIES_MAX;
 use pando_types::{Errno, InodeId, ProjectId, Reply, SessionId};
 
@@ -106,6 +106,14 @@ fn refuse_full<V: View>(txn: &mut Txn<'_, V>, directory: InodeId) -> Result<(), 
     if names::directory(txn, directory)?.nlink >= SUBDIRECTORIES_MAX { Err(Errno::EMLINK.into()) } else { Ok(()) }
 }
 
+/// Whether a damaged copy gets its final name. It gains no ancestor, so its marks stay complete.
+fn publishes_copy<V: View>(txn: &mut Txn<'_, V>, source: RenameSide<'_>, to: InodeId) -> Result<bool, OpError> {
+    if !source.head.is_damaged() || !is_unpublished_name(source.position.name) {
+        return Ok(false);
+    }
+    Ok(source.link.parent == to || names::directory(txn, source.position.parent)?.parent == to)
+}
+
 fn replace<V: View>(
     txn: &mut Txn<'_, V>,
     session: SessionId,
@@ -136,7 +144,7 @@ fn replace<V: View>(
         refuse_full(txn, to.parent)?;
     }
     let withdraws = moves_dir && source.link.parent == to_link.parent && is_withdrawn_name(to.name);
-    if !withdraws {
+    if !withdraws && !publishes_copy(txn, source, to_link.parent)? {
         damage::refuse_damaged(&source.head)?;
     }
 
