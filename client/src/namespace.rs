@@ -169,7 +169,27 @@ impl Namespace {
         if let Some(delegation) = self.delegations().of(inode) {
             delegation.deliver().await;
         }
+        if let Some(target) = self.merged_into(inode) {
+            return Box::pin(self.sync(target)).await;
+        }
         self.delegations().lost.report(inode)
+    }
+
+    /// Fails if a new file has not got its name.
+    pub(crate) fn refuse_missing(&self, inode: InodeId) -> Result<(), FsError> {
+        let lost = &self.delegations().lost;
+        if lost.is_missing(inode) { lost.report(inode) } else { Ok(()) }
+    }
+
+    /// The directory that has replaced this one. Ask after a delivery, which can cause the merge.
+    fn merged_into(&self, directory: InodeId) -> Option<InodeId> {
+        self.delegations().merged.target_of(directory)
+    }
+
+    /// Delivers the pending changes of an inode's delegation. Returns the inode to ask for.
+    async fn delivered(&self, inode: InodeId) -> InodeId {
+        self.deliver_for(&[inode]).await;
+        self.merged_into(inode).unwrap_or(inode)
     }
 
     /// Delivers the pending changes of these inodes' delegations. A later sync reports failures.
@@ -189,6 +209,9 @@ impl Namespace {
                 Some(DelegatedLookup::NameOnly(inode, _)) => known = Some(inode),
                 None => delegation.deliver().await,
             }
+        }
+        if let Some(target) = self.merged_into(parent) {
+            return Box::pin(self.lookup(target, name)).await;
         }
         let ahead = self.attr_ahead(parent, name).await.filter(|attr| known.is_none_or(|inode| inode == attr.inode));
         let attr = match (ahead, known) {
@@ -220,6 +243,14 @@ impl Namespace {
 
     /// The attributes of an inode. ENOENT.
     pub(crate) async fn getattr(&self, inode: InodeId) -> Result<Attr, FsError> {
+        let found = self.getattr_unmerged(inode).await;
+        match found.as_ref().err().and_then(|_| self.merged_into(inode)) {
+            Some(target) => Ok(Attr { inode, ..Box::pin(self.getattr(target)).await? }),
+            None => found,
+        }
+    }
+
+    async fn getattr_unmerged(&self, inode: InodeId) -> Result<Attr, FsError> {
         let Some(delegation) = self.delegations().of(inode) else { return self.meta.getattr(inode).await };
         if let Some(attr) = delegation.attr(inode) {
             return Ok(attr);
@@ -247,6 +278,9 @@ impl Namespace {
                 Some(page) if missing(&page) <= MISSING_ATTRS_MAX => return self.fetch_missing_attrs(page).await,
                 _ => delegation.deliver().await,
             }
+        }
+        if let Some(target) = self.merged_into(directory) {
+            return Box::pin(self.list(target, request)).await;
         }
         let start = self.start_request();
         let mut page = self.meta.list(directory, request).await?;
@@ -280,6 +314,13 @@ impl Namespace {
                 return Ok(attr);
             }
             delegation.deliver().await;
+        }
+        if let Some(target) = self.merged_into(create.parent) {
+            return Box::pin(self.create(Create { parent: target, ..create })).await;
+        }
+        // The kernel then resolves the path again, and finds the directory that has the name.
+        if self.delegations().lost.is_missing(create.parent) {
+            return Err(FsError::user(Errno::ESTALE));
         }
         let (parent, name, kind) = (create.parent, create.name.clone(), create.node.kind());
         let attr = match kind == FileKind::Directory && !self.shared.sync_names && self.delegations().have_room() {
@@ -337,6 +378,9 @@ impl Namespace {
             return Ok(Unlinked { inode: closed.inode, held: false });
         }
         self.deliver_for(&[parent]).await;
+        if let Some(target) = self.merged_into(parent) {
+            return Box::pin(self.unlink(target, name, unheld)).await;
+        }
         let unlinked = self.removal().meta.unlink(parent, name, unheld.map(|hint| hint.inode)).await;
         if let Ok(unlinked) = &unlinked {
             self.evict(unlinked.inode);
@@ -354,6 +398,9 @@ impl Namespace {
         }
         // The directory itself may be delegated and have undelivered names.
         self.delegations().deliver_all().await;
+        if let Some(target) = self.merged_into(parent) {
+            return Box::pin(self.rmdir(target, name)).await;
+        }
         let found = self.delegations().of(parent).and_then(|delegation| delegation.lookup(parent, name));
         let removed = self.meta.rmdir(parent, name).await;
         if removed.is_ok() {
@@ -394,10 +441,17 @@ impl Namespace {
         }
         // The replaced entry may be a delegated directory with undelivered names.
         self.delegations().deliver_all().await;
+        if let Some(target) = self.merged_into(rename.parent) {
+            return Box::pin(self.rename(Rename { parent: target, ..rename })).await;
+        }
+        if let Some(target) = self.merged_into(rename.new_parent) {
+            return Box::pin(self.rename(Rename { new_parent: target, ..rename })).await;
+        }
         let are_distinct = self.are_distinct(&rename);
         let source = self.evict_named(from.0, &from.1);
         self.evict_named(to.0, &to.1);
         let renamed = self.removal().meta.rename(rename).await;
+        renamed.iter().for_each(|renamed| self.delegations().lost.note_rename(renamed.inode));
         // A rename between two links of one inode succeeds, replaces nothing, and keeps both names.
         let has_moved = renamed.as_ref().is_ok_and(|renamed| are_distinct || renamed.replaced.is_some());
         match source {
@@ -447,6 +501,9 @@ impl Namespace {
     pub(crate) async fn link(&self, target: InodeId, parent: InodeId, name: &FileName) -> Result<Attr, FsError> {
         let _running = (self.changes().of_inode(target), self.changes().of_inode(parent));
         self.deliver_for(&[target, parent]).await;
+        if let Some(directory) = self.merged_into(parent) {
+            return Box::pin(self.link(target, directory, name)).await;
+        }
         self.evict(target);
         let attr = self.meta.link(target, parent, name).await;
         if let Ok(attr) = &attr {
@@ -463,6 +520,14 @@ impl Namespace {
         change: AttrChange,
         size: Option<u64>,
     ) -> Result<Attr, FsError> {
+        let changed = self.setattr_unmerged(target, change, size).await;
+        match changed.as_ref().err().and_then(|_| self.merged_into(target)) {
+            Some(other) => Ok(Attr { inode: target, ..Box::pin(self.setattr(other, change, size)).await? }),
+            None => changed,
+        }
+    }
+
+    async fn setattr_unmerged(&self, target: InodeId, change: AttrChange, size: Option<u64>) -> Result<Attr, FsError> {
         let _running = self.changes().of_inode(target);
         let Some(delegation) = self.delegations().of(target) else {
             return self.meta.setattr(target, change, size).await;
@@ -510,7 +575,7 @@ impl Namespace {
 
     /// The parent of a directory. The root is its own parent.
     pub(crate) async fn parent(&self, inode: InodeId) -> Result<Attr, FsError> {
-        self.deliver_for(&[inode]).await;
+        let inode = self.delivered(inode).await;
         self.meta.parent(inode).await.map(|attr| self.overlay(attr))
     }
 
@@ -520,7 +585,7 @@ impl Namespace {
         if self.delegated_attr(inode).is_some() || self.is_known_plain(inode) {
             return Err(FsError::user(Errno::ENODATA));
         }
-        self.deliver_for(&[inode]).await;
+        let inode = self.delivered(inode).await;
         self.meta.getxattr(inode, name).await
     }
 
@@ -529,7 +594,7 @@ impl Namespace {
         if self.delegated_attr(inode).is_some() || self.is_known_plain(inode) {
             return Ok(Vec::new());
         }
-        self.deliver_for(&[inode]).await;
+        let inode = self.delivered(inode).await;
         self.meta.listxattr(inode).await
     }
 
@@ -543,6 +608,9 @@ impl Namespace {
     ) -> Result<(), FsError> {
         let _running = self.changes().of_inode(inode);
         self.deliver_for(&[inode]).await;
+        if let Some(target) = self.merged_into(inode) {
+            return Box::pin(self.setxattr(target, name, value, mode)).await;
+        }
         self.evict(inode);
         self.meta.setxattr(inode, name, value, mode).await
     }
@@ -551,6 +619,9 @@ impl Namespace {
     pub(crate) async fn removexattr(&self, inode: InodeId, name: &XattrName) -> Result<(), FsError> {
         let _running = self.changes().of_inode(inode);
         self.deliver_for(&[inode]).await;
+        if let Some(target) = self.merged_into(inode) {
+            return Box::pin(self.removexattr(target, name)).await;
+        }
         self.meta.removexattr(inode, name).await
     }
 

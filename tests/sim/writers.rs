@@ -17,6 +17,7 @@ mod lost_locks;
 mod machine;
 mod mapped_rows;
 mod members;
+mod name_conflicts;
 mod ordered_calls;
 mod page_bases;
 mod pauses;
@@ -53,7 +54,7 @@ fn scenario(name: &str) -> Scenario {
     match name {
         "outages" | "races" | "publishing_races" | "ordered" | "ranks" | "rendezvous" => outages,
         "row_requests" | "mapped_rows" | "silent_rank" | "own_bases" | "pinned_bases" => outages,
-        "late_delivery" | "late_pages" | "late_claim" | "repeated" => outages,
+        "late_delivery" | "late_pages" | "late_claim" | "name_conflicts" | "repeated" => outages,
         "rows" => Scenario { faults: Fault::METADATA_OUTAGES.to_vec(), ..outages },
         "pauses" => Scenario { waits: true, forbids_async_close: true, ..outages },
         "forgotten_rank" | "cut_mappings" | "inherited_mappings" => scenario("pauses"),
@@ -126,6 +127,7 @@ pub async fn run_scenario(name: &str, world: Arc<World>) {
             return job.check_nothing_leaks().await;
         }
         "late_delivery" => return late_changes::run_deliveries(&job).await,
+        "name_conflicts" => return name_conflicts::run(&job).await,
         "late_pages" => return late_changes::run_mappings(&job).await,
         "late_claim" => return late_changes::at_a_new_leader(&job).await,
         "row_requests" => return rows::count_requests(&job).await,
@@ -371,6 +373,11 @@ fn one_seed_gives_one_digest_also_with_real_clients() {
 #[test]
 fn late_delivery_does_not_overwrite_a_newer_write() {
     run_seeds("writers/late_delivery", 2);
+}
+
+#[test]
+fn trees_that_two_machines_create_in_a_cut_are_merged() {
+    run_seeds("writers/name_conflicts", 4);
 }
 
 #[test]

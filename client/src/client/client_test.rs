@@ -123,7 +123,9 @@ impl MockServer {
         self.note(format!("deliver{}", if delivery.last { " the last" } else { "" }));
         self.delivery_error.lock().unwrap().clone().map_or(Ok(()), Err)?;
         for delivered in &delivery.changes {
-            if let LocalChange::Create { create, inode } = &delivered.change {
+            if let LocalChange::Create { create, inode } | LocalChange::CreateGuarded { create, inode } =
+                &delivered.change
+            {
                 self.names.lock().unwrap().insert(create.name.clone(), *inode);
                 self.files.create(*inode);
             }

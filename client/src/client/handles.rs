@@ -140,7 +140,16 @@ impl Client {
         {
             Box::pin(files.report_before_error(inode, true)).await;
         }
-        flushed
+        flushed.and_then(|()| self.refuse_unnamed(handle))
+    }
+
+    /// Fails for the writer of a file whose name another client has taken: no reader of that name
+    /// gets its bytes.
+    fn refuse_unnamed(&self, handle: HandleId) -> Result<(), FsError> {
+        match self.shared.files.handle(handle) {
+            Ok(handle) if handle.mode.write => self.namespace.refuse_missing(handle.file.inode),
+            _ => Ok(()),
+        }
     }
 
     /// Like [`Client::flush`], for a program that may ignore the result of `close`. It fails only
@@ -157,7 +166,7 @@ impl Client {
         let mut failed_attempts = Some(self.meta().failed_attempts());
         let mut was_reported = false;
         loop {
-            let Err(error) = files.flush(handle).await else { return Ok(()) };
+            let Err(error) = files.flush(handle).await else { return self.refuse_unnamed(handle) };
             let is_reported = Box::pin(files.report_before_error(inode, true)).await;
             // An outage that has just ended may have caused the error, so it needs one more try.
             let is_lasting = was_reported || failed_attempts.take() == Some(self.meta().failed_attempts());

@@ -13,7 +13,7 @@ impl Namespace {
         parent: InodeId,
         query: ReadNames,
     ) -> Result<Vec<Option<NamedInode>>, FsError> {
-        self.deliver_for(&[parent]).await;
+        let parent = self.delivered(parent).await;
         self.meta.read_names(parent, query).await
     }
 
@@ -22,6 +22,9 @@ impl Namespace {
         let names = publish.files.iter().map(|file| changes.name(parent, &file.name));
         let _running = changes.begin(names.chain([changes.inode(parent)]).collect::<Vec<_>>());
         self.evict_delivered(parent).await;
+        if let Some(target) = self.merged_into(parent) {
+            return Box::pin(self.publish(Publish { parent: target, ..publish })).await;
+        }
         self.meta.publish(publish).await
     }
 

@@ -8,8 +8,10 @@
 //! answered locally once the shard has been silent for [`pando_types::limits::DELEGATION_TTL_MS`],
 //! because the shard may have revoked the delegation.
 
+mod conflicts;
 mod directory;
 mod lost_changes;
+mod merged_directories;
 mod redelivery;
 mod schedule;
 mod tree;
@@ -26,8 +28,10 @@ use pando_types::delegation::Delivery;
 use pando_types::{Attr, FsError, InodeId, SessionId, ShardId};
 use parking_lot::{Mutex, MutexGuard};
 
+use conflicts::ConflictResolver;
 pub(crate) use directory::{HeldDelegation, LocalOutcome};
 use lost_changes::LostChanges;
+use merged_directories::MergedDirectories;
 use schedule::DeliverySchedule;
 pub(crate) use tree::{DelegatedLookup, DelegatedTree};
 
@@ -49,6 +53,7 @@ pub(crate) struct Delegations {
     inode_count: AtomicUsize,
     roots: Mutex<BTreeMap<InodeId, Arc<HeldDelegation>>>,
     pub(crate) lost: Arc<LostChanges>,
+    pub(crate) merged: Arc<MergedDirectories>,
     schedule: Arc<DeliverySchedule>,
     /// Held while the changes of a predecessor are delivered.
     redelivering: tokio::sync::Mutex<()>,
@@ -61,10 +66,15 @@ impl Delegations {
             inode_count: AtomicUsize::new(0),
             roots: Mutex::default(),
             lost: Arc::new(LostChanges::new(meta.mount_state().clone())),
+            merged: Arc::new(MergedDirectories::new(meta.mount_state().clone())),
             schedule: Arc::default(),
             redelivering: tokio::sync::Mutex::default(),
             meta,
         }
+    }
+
+    fn conflict_resolver(&self) -> ConflictResolver {
+        ConflictResolver { meta: self.meta.clone(), lost: self.lost.clone(), merged: self.merged.clone() }
     }
 
     fn roots(&self) -> MutexGuard<'_, BTreeMap<InodeId, Arc<HeldDelegation>>> {

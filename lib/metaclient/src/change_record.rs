@@ -115,8 +115,9 @@ impl ChangeOutcome {
             Reply::Stale => ChangeOutcome::Unknown,
             Reply::Refused(_) => ChangeOutcome::NotApplied,
             Reply::Delivered(replies) => {
-                let refusals = replies.iter().filter(|reply| matches!(reply, Reply::Refused(_)));
-                ChangeOutcome::Answered(Reply::Delivered(refusals.cloned().collect()))
+                // Only the refusals and the conflicts of names matter to a successor.
+                let unusual = replies.iter().filter(|reply| matches!(reply, Reply::Refused(_) | Reply::Inode(_)));
+                ChangeOutcome::Answered(Reply::Delivered(unusual.cloned().collect()))
             }
             reply if reply.is_final() => ChangeOutcome::Answered(reply.clone()),
             _ => ChangeOutcome::NotApplied,

@@ -99,6 +99,7 @@ pub enum StateKind {
     FirstRepeat = 35,
     KernelSize = 36,
     HandleOpener = 37,
+    MergedDirectory = 38,
 }
 
 /// The content of the records of one kind.

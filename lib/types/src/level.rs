@@ -99,6 +99,8 @@ impl FeatureLevel {
     pub const RESUMED_DELEGATIONS: FeatureLevel = FeatureLevel(4);
     /// A removal that is delivered late spares a file that another client has written since.
     pub const GUARDED_REMOVALS: FeatureLevel = FeatureLevel(4);
+    /// A create that is delivered late is kept if another client has taken its name since.
+    pub const GUARDED_CREATES: FeatureLevel = FeatureLevel(4);
     /// A client gets the file locks of its expired session back, unless another has locked since.
     pub const RECLAIMED_LOCKS: FeatureLevel = FeatureLevel(4);
     /// A leader logs how long sessions have been silent, and its successor counts on from there.

@@ -104,7 +104,9 @@ pub(crate) async fn removal_time(
     home: &Replica,
     delivery: &Delivery,
 ) -> Result<Option<Timestamp>, FsError> {
-    let is_create = |delivered: &Delivered| matches!(delivered.change, LocalChange::Create { .. });
+    let is_create = |delivered: &Delivered| {
+        matches!(delivered.change, LocalChange::Create { .. } | LocalChange::CreateGuarded { .. })
+    };
     if !has_other_shards(node, home)
         || !delivery.changes.iter().any(is_create)
         || attachment(node, delivery.directory).await? != Attachment::Removed

@@ -66,7 +66,7 @@ impl<K: Hash + Eq> WaitTimes<K> {
 /// The inodes whose names or attributes a change needs, and that may be directories.
 fn possible_directories(change: &LocalChange) -> Vec<InodeId> {
     match change {
-        LocalChange::Create { create, .. } => vec![create.parent],
+        LocalChange::Create { create, .. } | LocalChange::CreateGuarded { create, .. } => vec![create.parent],
         LocalChange::SetAttr { inode, .. } => vec![*inode],
         LocalChange::Remove { parent, .. } | LocalChange::RemoveGuarded { parent, .. } => vec![*parent],
         LocalChange::Rename { rename, .. } => vec![rename.parent, rename.new_parent],

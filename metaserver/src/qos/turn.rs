@@ -134,7 +134,7 @@ fn demand_of<'a>(leader: &Leader, caller: &Caller, command: &'a Command) -> Dema
 /// The inode that a delivery starts with. A project may begin below the delegated directory.
 fn first_inode(delivery: &Delivery) -> InodeId {
     match delivery.changes.first().map(|delivered| &delivered.change) {
-        Some(LocalChange::Create { create, .. }) => create.parent,
+        Some(LocalChange::Create { create, .. } | LocalChange::CreateGuarded { create, .. }) => create.parent,
         Some(LocalChange::SetAttr { inode, .. }) => *inode,
         Some(LocalChange::Remove { parent, .. } | LocalChange::RemoveGuarded { parent, .. }) => *parent,
         Some(LocalChange::Rename { rename, .. }) => rename.parent,

@@ -278,7 +278,8 @@ fn not_found(command: &Command) -> Result<Command, FsError> {
 /// because its file may be open.
 fn refuse_creates_after(delivery: &mut Delivery, removed_at: Timestamp) {
     for delivered in delivery.changes.iter_mut().filter(|delivered| delivered.time > removed_at) {
-        if let LocalChange::Create { create, inode } = &delivered.change {
+        if let LocalChange::Create { create, inode } | LocalChange::CreateGuarded { create, inode } = &delivered.change
+        {
             // The inode does not exist yet, so no name leads to it.
             delivered.change = LocalChange::Remove { parent: create.parent, name: create.name.clone(), inode: *inode };
         }

@@ -154,7 +154,9 @@ fn each_delivered(delivery: &mut Delivery, visit: &mut impl FnMut(&mut InodeId))
     for delivered in &mut delivery.changes {
         match &mut delivered.change {
             // The engine refuses a new inode whose id is not reserved.
-            LocalChange::Create { create, inode: _ } => visit(&mut create.parent),
+            LocalChange::Create { create, inode: _ } | LocalChange::CreateGuarded { create, inode: _ } => {
+                visit(&mut create.parent)
+            }
             LocalChange::SetAttr { inode, .. } => visit(inode),
             // The engine refuses these unless the name refers to the inode.
             LocalChange::Remove { parent, .. } | LocalChange::RemoveGuarded { parent, .. } => visit(parent),

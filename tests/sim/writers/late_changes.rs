@@ -315,7 +315,7 @@ async fn with_a_reused_name(job: &Job) {
     }
 }
 
-/// The other machine fills the removed directory, so a new one of that name could not be delivered.
+/// The other machine fills the removed directory, so the new one of that name is merged into it.
 async fn with_a_refused_rmdir(job: &Job) {
     let waiting = MachineOptions { outage_timeout: Some(Duration::MAX), ..MachineOptions::default() };
     let machine = Machine::boot(&job.world, "remaking", waiting).await;
@@ -326,13 +326,16 @@ async fn with_a_refused_rmdir(job: &Job) {
     sleep(SILENCE).await;
     machine.link.set(LinkState::Down);
     machine.client().rmdir(directory, &name("tree")).await.unwrap();
-    let meanwhile = async {
-        job.machines[1].client().lookup(directory, &name("tree")).await.unwrap();
-        create(&job.machines[1], tree, "added", NewNode::File).await.unwrap();
-        machine.link.set(LinkState::Up);
-    };
-    let (again, ()) = futures::join!(create(&machine, directory, "tree", node()), meanwhile);
-    assert_eq!(again.unwrap_err().errno, Errno::EEXIST);
+    let again = create(&machine, directory, "tree", node()).await.unwrap();
+    let own = create(&machine, again, "own", NewNode::File).await.unwrap();
+    job.machines[1].client().lookup(directory, &name("tree")).await.unwrap();
+    let added = create(&job.machines[1], tree, "added", NewNode::File).await.unwrap();
+    machine.link.set(LinkState::Up);
+
+    assert_eq!(machine.client().sync_directory(directory).await.unwrap_err().errno, Errno::ENOTEMPTY);
+    for (text, inode) in [("own", own), ("added", added)] {
+        assert_eq!(job.observer.client().lookup(tree, &name(text)).await.map(|attr| attr.inode), Ok(inode));
+    }
 }
 
 /// The other machine has got the delegation of a subdirectory, where it uses other names.

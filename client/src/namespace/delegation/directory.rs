@@ -9,7 +9,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use pando_metaclient::change_record::{ChangeCause, ChangeRecord};
@@ -26,6 +26,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
 
 use super::Delegations;
+use super::conflicts::{ConflictResolver, NameConflicts};
 use super::lost_changes::{LostChanges, affected_inodes};
 use super::redelivery::{SavedDelegation, UndeliveredChange};
 use super::schedule::DeliverySchedule;
@@ -58,7 +59,10 @@ pub(crate) struct HeldDelegation {
     begun: BootInstant,
     /// When the last answered poll was sent, in milliseconds since `begun`.
     confirmed_ms: AtomicU64,
+    /// A conflict of names has shown that the cached tree is out of date.
+    has_conflicts: AtomicBool,
     lost: Arc<LostChanges>,
+    resolver: ConflictResolver,
     schedule: Arc<DeliverySchedule>,
     _record: StateRecord,
 }
@@ -87,9 +91,6 @@ struct DelegationState {
     moved: VecDeque<(u64, InodeId)>,
     /// For each of them, the number of its last such change.
     last_moves: HashMap<InodeId, u64>,
-    /// The names of the unanswered `rmdir`s, with their change numbers. The shard may refuse one,
-    /// and a whole tree under the same name would be lost with it.
-    removed_directories: HashMap<(InodeId, FileName), u64>,
     /// The change count at the last check for idleness, and since when it has that value.
     idle_since: (u64, BootInstant),
 }
@@ -116,13 +117,26 @@ struct PendingChange {
     record: StateRecord,
 }
 
+/// A delivery that has ended, and whose callers do not know that yet.
+struct SentBatch {
+    /// The changes, with `None` for each commit.
+    names: Vec<Option<Delivered>>,
+    answers: Vec<Option<oneshot::Sender<Committed>>>,
+    replies: Result<Vec<Reply>, FsError>,
+    /// It has returned the delegation.
+    last: bool,
+    _records: Vec<StateRecord>,
+    /// A successor must not find the changes without their delivery, so this is dropped last.
+    _delivery: Meta,
+}
+
 /// The outcome of trying a change locally.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum LocalOutcome<T> {
     Done(T),
     /// Inode ids must be reserved first.
     NeedsIds,
-    /// The outbox must be delivered first: it or the cache is full, or it frees the name.
+    /// The outbox must be delivered first: it or the cache is full.
     Full,
     /// The caller must deliver the outbox and then send the change to the shard.
     Remote,
@@ -150,7 +164,6 @@ impl HeldDelegation {
             changed_at: Timestamp(0),
             moved: VecDeque::new(),
             last_moves: HashMap::new(),
-            removed_directories: HashMap::new(),
             idle_since: (0, begun),
             ids: 0..0,
             outbox: VecDeque::new(),
@@ -171,7 +184,9 @@ impl HeldDelegation {
             expedited: Notify::new(),
             begun,
             confirmed_ms: AtomicU64::new(0),
+            has_conflicts: AtomicBool::new(false),
             lost: all.lost.clone(),
+            resolver: all.conflict_resolver(),
             schedule: all.schedule.clone(),
             _record: all.meta.mount_state().add(|| SavedDelegation(root)),
         }
@@ -239,21 +254,9 @@ impl HeldDelegation {
         if state.outbox.len() >= OUTBOX_MAX {
             return LocalOutcome::Full;
         }
-        if let LocalChange::Rename { rename, .. } = &change
-            && state.awaits_rmdir(rename.new_parent, &rename.new_name)
-        {
-            return LocalOutcome::Full;
-        }
         let now = state.now();
         if apply(&mut state.tree, now).is_none() {
             return LocalOutcome::Remote;
-        }
-        // From this level on, the removal of anything but a directory has a guard.
-        if let LocalChange::Remove { parent, name, .. } = &change
-            && self.meta.level() >= FeatureLevel::GUARDED_REMOVALS
-        {
-            let number = state.change_count + 1;
-            state.removed_directories.insert((*parent, name.clone()), number);
         }
         state.push(now, change, None);
         let number = state.change_count;
@@ -290,10 +293,10 @@ impl HeldDelegation {
         (state.phase == Phase::Active && !self.has_lapsed()).then_some(state)
     }
 
-    /// Whether the shard has been silent for so long that it may have revoked the delegation.
+    /// Whether the shard has revoked the delegation, or may have after a long silence.
     pub(super) fn has_lapsed(&self) -> bool {
         let confirmed = Duration::from_millis(self.confirmed_ms.load(Ordering::Acquire));
-        self.begun.elapsed().saturating_sub(confirmed) >= TTL
+        self.begun.elapsed().saturating_sub(confirmed) >= TTL || self.has_conflicts.load(Ordering::Acquire)
     }
 
     /// Whether calls are answered locally, while the shard keeps other clients out.
@@ -342,9 +345,6 @@ impl HeldDelegation {
         if state.ids.is_empty() {
             return Ok(LocalOutcome::NeedsIds);
         }
-        if state.awaits_rmdir(create.parent, &create.name) {
-            return Ok(LocalOutcome::Full);
-        }
         let (inode, now) = (InodeId(state.ids.start), state.now());
         let mut create = create.clone();
         if let NewNode::Directory { slot } = &mut create.node {
@@ -353,7 +353,11 @@ impl HeldDelegation {
         let attr = state.tree.create(&create, inode, now)?;
         state.ids.start += 1;
         announce(inode);
-        state.push(now, LocalChange::Create { create, inode }, None);
+        if self.meta.level() >= FeatureLevel::GUARDED_CREATES {
+            state.push(now, LocalChange::CreateGuarded { create, inode }, None);
+        } else {
+            state.push(now, LocalChange::Create { create, inode }, None);
+        }
         Ok(LocalOutcome::Done(attr))
     }
 
@@ -491,6 +495,33 @@ impl HeldDelegation {
     /// Sends one batch; the caller holds `sending`. With `ending`, the batch that empties the
     /// outbox also returns the delegation. Returns whether this batch did so.
     async fn send_batch(&self, ending: bool) -> bool {
+        let mut batches = Vec::new();
+        let mut conflicts = NameConflicts::default();
+        while let Some(batch) = self.send_next(ending).await {
+            let has_failed = batch.replies.is_err();
+            if let Ok(replies) = &batch.replies {
+                conflicts.add(batch.names.iter().flatten().map(|delivered| &delivered.change), replies);
+            }
+            batches.push(batch);
+            if conflicts.is_empty() {
+                break;
+            }
+            self.has_conflicts.store(true, Ordering::Release);
+            // The queued changes name directories that a merge would remove.
+            if has_failed || self.lock().outbox.iter().all(|pending| pending.answer.is_some()) {
+                break;
+            }
+        }
+        if !conflicts.is_empty() {
+            Box::pin(self.resolver.resolve(conflicts)).await;
+        }
+        let last = batches.iter().any(|batch| batch.last);
+        batches.into_iter().for_each(|batch| self.answer(batch));
+        last
+    }
+
+    /// `None` if there is nothing to send.
+    async fn send_next(&self, ending: bool) -> Option<SentBatch> {
         let (mut batch, last, last_number) = {
             let mut state = self.lock();
             let batch = state.take_batch();
@@ -499,51 +530,58 @@ impl HeldDelegation {
             (batch, last, state.change_count - state.outbox.len() as u64)
         };
         if batch.is_empty() && !last {
-            return last;
+            return None;
         }
-        // A successor must not find the changes without their delivery, so that is dropped last.
         let meta = self.handle_for(&mut batch, last_number);
-        let _records: Vec<_> = batch.iter_mut().map(|pending| std::mem::take(&mut pending.record)).collect();
-        let affected: Vec<_> = batch.iter().map(|pending| affected_inodes(&pending.delivered.change)).collect();
+        let _records = batch.iter_mut().map(|pending| std::mem::take(&mut pending.record)).collect();
         let (changes, answers): (Vec<_>, Vec<_>) =
             batch.into_iter().map(|pending| (pending.delivered, pending.answer)).unzip();
-        let count = changes.len();
-        let result = self.deliver_batch(&meta, Delivery { directory: self.root, changes, last }).await;
+        let names = Vec::from_iter(changes.iter().map(|it| it.change.commit().is_none().then(|| it.clone())));
+        let mut replies = self.deliver_batch(&meta, Delivery { directory: self.root, changes, last }, &names).await;
+        if replies.as_ref().is_ok_and(|replies| replies.len() != names.len()) {
+            replies = Err(FsError::bug("the replies do not match the delivered changes"));
+        }
+        Some(SentBatch { names, answers, replies, last, _records, _delivery: meta })
+    }
+
+    /// Passes the replies to the callers who wait for them, and records the other failures.
+    fn answer(&self, mut batch: SentBatch) {
+        let answers = std::mem::take(&mut batch.answers);
         let mut state = self.lock();
         let first = state.answered_count + 1;
-        state.answered_count += count as u64;
-        match result {
-            Ok(replies) if replies.len() == count => {
-                for ((number, affected), (answer, reply)) in
-                    (first..).zip(affected).zip(answers.into_iter().zip(replies))
-                {
-                    if let Err(errno) = state.apply_reply(number, answer, reply) {
-                        self.lost.record(affected.into_iter().flatten(), &FsError::user(errno));
+        state.answered_count += answers.len() as u64;
+        match &mut batch.replies {
+            Ok(replies) => {
+                let replies = answers.into_iter().zip(replies.drain(..));
+                for ((number, name), (answer, reply)) in (first..).zip(&batch.names).zip(replies) {
+                    if let (Err(errno), Some(delivered)) = (state.apply_reply(number, answer, reply), name) {
+                        self.lost.record_refusal(&delivered.change, errno);
                     }
                 }
             }
-            answer => {
-                let error =
-                    answer.err().unwrap_or_else(|| FsError::bug("the replies do not match the delivered changes"));
-                self.lost.record(affected.into_iter().flatten().flatten(), &error);
-                state.fail_changes(answers, &error);
-                self.fail_outbox(&mut state, &error);
+            Err(error) => {
+                let affected = batch.names.iter().flatten().flat_map(|delivered| affected_inodes(&delivered.change));
+                self.lost.record(affected.flatten(), error);
+                state.fail_changes(answers, error);
+                self.fail_outbox(&mut state, error);
             }
         }
-        state.phase = if last { Phase::Ended } else { state.phase };
+        state.phase = if batch.last { Phase::Ended } else { state.phase };
         let answered_count = state.answered_count;
-        state.removed_directories.retain(|_, number| *number > answered_count);
         state
             .pending_attrs
             .retain(|_, pending_attrs| pending_attrs.last().is_some_and(|(number, _, _)| *number > answered_count));
-        last
     }
 
     /// After the end of the session only the names are delivered. The commits get EAGAIN, because
     /// their files must store their data again.
-    async fn deliver_batch(&self, meta: &Meta, delivery: Delivery) -> Result<Vec<Reply>, FsError> {
+    async fn deliver_batch(
+        &self,
+        meta: &Meta,
+        delivery: Delivery,
+        names: &[Option<Delivered>],
+    ) -> Result<Vec<Reply>, FsError> {
         let Delivery { directory, last, .. } = delivery;
-        let names = Vec::from_iter(delivery.changes.iter().map(|it| it.change.commit().is_none().then(|| it.clone())));
         let is_live = || self.meta.session() == Some(self.session);
         if is_live() {
             match meta.deliver(delivery).await {
@@ -642,7 +680,6 @@ impl HeldDelegation {
         }
         state.outbox.shrink_to_fit();
         state.pending_attrs.shrink_to_fit();
-        state.removed_directories.shrink_to_fit();
         state.tree.evict(self.root)
     }
 
@@ -681,10 +718,6 @@ impl DelegationState {
         }
         self.outbox.push_back(PendingChange { delivered, answer, senders: CommitSenders::default(), record });
         self.changed_at = time;
-    }
-
-    fn awaits_rmdir(&self, parent: InodeId, name: &FileName) -> bool {
-        !self.removed_directories.is_empty() && self.removed_directories.contains_key(&(parent, name.clone()))
     }
 
     fn is_delivered(&self) -> bool {

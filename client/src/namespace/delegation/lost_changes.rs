@@ -18,7 +18,7 @@ const INODES_MAX: usize = 64 << 10;
 /// How the loss of a change affects an inode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Affected {
-    /// The inode does not exist.
+    /// The inode does not exist, or not under its name.
     Created(InodeId),
     /// The directory lacks the name of such an inode, whose record stands for the loss.
     ParentOfCreated(InodeId),
@@ -99,6 +99,14 @@ impl LostChanges {
         }
     }
 
+    pub(super) fn record_refusal(&self, change: &LocalChange, errno: Errno) {
+        self.record(affected_inodes(change).into_iter().flatten(), &FsError::user(errno));
+        // The file keeps its old name, so no reader of the new one gets its bytes.
+        if let (LocalChange::Rename { inode, .. }, Errno::EEXIST) = (change, errno) {
+            self.record([Affected::Created(*inode)], &Errno::EIO.into());
+        }
+    }
+
     /// Fails if a change of the inode was lost since the last call, or its create at any time.
     pub(crate) fn report(&self, inode: InodeId) -> Result<(), FsError> {
         let mut lost = self.inodes.lock();
@@ -110,6 +118,18 @@ impl LostChanges {
             lost.remove(&inode);
         }
         Err(error)
+    }
+
+    /// Whether an inode does not exist, or not under the name of its create.
+    pub(crate) fn is_missing(&self, inode: InodeId) -> bool {
+        self.inodes.lock().get(&inode).is_some_and(|change| change.is_missing)
+    }
+
+    /// Call it when a program has renamed an inode: it has the wanted name now.
+    pub(crate) fn note_rename(&self, inode: InodeId) {
+        if self.is_missing(inode) {
+            self.inodes.lock().remove(&inode);
+        }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -133,7 +153,7 @@ impl LostChanges {
 pub(super) fn affected_inodes(change: &LocalChange) -> [Option<Affected>; 2] {
     let changed = |inode: &InodeId| Some(Affected::Changed(*inode));
     match change {
-        LocalChange::Create { create, inode } => {
+        LocalChange::Create { create, inode } | LocalChange::CreateGuarded { create, inode } => {
             [Some(Affected::Created(*inode)), Some(Affected::ParentOfCreated(create.parent))]
         }
         LocalChange::SetAttr { inode, .. } => [changed(inode), None],

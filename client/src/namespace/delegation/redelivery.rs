@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::MutexGuard;
 
 use super::Delegations;
+use super::conflicts::NameConflicts;
 use super::lost_changes::affected_inodes;
 
 /// The delegations that are given back at once, well within the session's window.
@@ -55,6 +56,7 @@ impl Delegations {
     /// Call it before the first poll.
     pub(crate) async fn begin_redelivery(&self) -> Result<Redelivery<'_>, FsError> {
         self.lost.inherit()?;
+        self.merged.inherit()?;
         let state = self.meta.mount_state();
         let mut outboxes: BTreeMap<InodeId, Outbox> = BTreeMap::new();
         for (SavedDelegation(root), _) in state.inherit()? {
@@ -66,21 +68,25 @@ impl Delegations {
         Ok(Redelivery { delegations: self, outboxes, _keeps_recalls_waiting: self.redelivering.lock().await })
     }
 
-    async fn redeliver(&self, directory: InodeId, mut outbox: Outbox) {
+    async fn redeliver(&self, directory: InodeId, mut outbox: Outbox, mut conflicts: NameConflicts) {
         while !outbox.is_empty() {
             let batch = take_batch(&mut outbox);
             let last_number = batch.last_key_value().map_or(0, |(number, _)| *number);
             let record = ChangeRecord::new(self.meta.mount_state(), ChangeCause::Delivery { directory, last_number });
             let delivery = Delivery { directory, changes: batch.values().cloned().collect(), last: false };
             let Ok(replies) = self.meta.recording(record).deliver_late(delivery).await else {
-                return self.record_lost(batch.values().chain(outbox.values()));
+                self.record_lost(batch.values().chain(outbox.values()));
+                break;
             };
+            conflicts.add(batch.values().map(|delivered| &delivered.change), &replies);
             for (delivered, reply) in batch.values().zip(replies) {
                 if let Reply::Refused(errno) = reply {
-                    self.record_refused([delivered].into_iter(), errno);
+                    tracing::error!(%errno, "a delegated change is lost: its shard refused it");
+                    self.lost.record_refusal(&delivered.change, errno);
                 }
             }
         }
+        Box::pin(self.conflict_resolver().resolve(conflicts)).await;
     }
 
     fn record_refused<'a>(&self, changes: impl Iterator<Item = &'a Delivered>, errno: Errno) {
@@ -101,19 +107,26 @@ impl Delegations {
 
 impl Redelivery<'_> {
     /// `sent` are the deliveries that the predecessor had begun.
-    pub(crate) async fn deliver(&mut self, sent: Vec<InheritedChange>) {
+    pub(crate) async fn deliver(&mut self, mut sent: Vec<InheritedChange>) {
         let delegations = self.delegations;
+        let mut conflicts: BTreeMap<InodeId, NameConflicts> = BTreeMap::new();
+        sent.sort_by_key(|change| match change.record.cause {
+            ChangeCause::Delivery { last_number, .. } => last_number,
+            _ => 0,
+        });
         for InheritedChange { record, outcome } in &sent {
             let ChangeCause::Delivery { directory, last_number } = record.cause else { continue };
             let outbox = self.outboxes.entry(directory).or_default();
             match outcome {
                 // Below level 4, `Done` is the reply of a cancelled delivery.
                 ChangeOutcome::NotApplied | ChangeOutcome::Answered(Reply::Done) => {}
-                ChangeOutcome::Answered(Reply::Delivered(refusals)) => {
+                ChangeOutcome::Answered(Reply::Delivered(replies)) => {
                     let later = outbox.split_off(&(last_number + 1));
                     let batch = std::mem::replace(outbox, later);
+                    let changes = batch.values().map(|delivered| &delivered.change);
+                    conflicts.entry(directory).or_default().add(changes, replies);
                     // It is not known which of them the shard has refused.
-                    if let Some(Reply::Refused(errno)) = refusals.first() {
+                    if let Some(Reply::Refused(errno)) = replies.iter().find(|it| matches!(it, Reply::Refused(_))) {
                         delegations.record_refused(batch.values(), *errno);
                     }
                 }
@@ -121,7 +134,8 @@ impl Redelivery<'_> {
             }
         }
         let outboxes = Vec::from_iter(self.outboxes.iter_mut().map(|(root, outbox)| (*root, std::mem::take(outbox))));
-        let redeliver = |(root, outbox)| delegations.redeliver(root, outbox);
+        let redeliver =
+            |(root, outbox)| delegations.redeliver(root, outbox, conflicts.remove(&root).unwrap_or_default());
         stream::iter(outboxes).for_each_concurrent(RETURNS_PARALLEL_MAX, redeliver).await;
     }
 

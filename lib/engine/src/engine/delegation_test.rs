@@ -139,6 +139,39 @@ fn delivery_after_revocation_is_applied_except_for_conflicts() {
 }
 
 #[test]
+fn guarded_create_of_a_taken_name_gets_its_conflict_name() {
+    let mut world = World::new();
+    let (d, first) = delegated(&mut world);
+    assert_eq!(world.lead(Command::Revoke { directory: d, holder: world.session }), Reply::Done);
+    let Reply::Inode(taken) = other(&mut world, Command::Create(new(d, "x", directory()))) else { panic!() };
+    let child = InodeId(first.0 + 1);
+    let guarded =
+        |create, inode| Delivered { time: Timestamp(1), change: LocalChange::CreateGuarded { create, inode } };
+    let changes = vec![guarded(new(d, "x", directory()), first), guarded(new(first, "y", NewNode::File), child)];
+
+    let Reply::Delivered(replies) = deliver(&mut world, d, changes, false) else { panic!() };
+    assert!(matches!(&replies[..], [Reply::Inode(attr), Reply::Done] if attr.inode == first), "{replies:?}");
+    assert_eq!(world.lookup(d, "x"), Some(taken.inode));
+    assert_eq!(world.lookup(d, &format!(".x.conflict-{}", first.0)), Some(first));
+    assert_eq!(world.lookup(first, "y"), Some(child));
+    world.fsck();
+}
+
+#[test]
+fn directory_is_not_fragmented_while_a_late_delivery_can_come() {
+    let mut world = World::new();
+    let (d, first) = delegated(&mut world);
+    deliver(&mut world, d, vec![create(1, new(d, "sub", directory()), first)], false);
+    assert_eq!(world.lead(Command::Revoke { directory: d, holder: world.session }), Reply::Done);
+    let fragment = |directory| Command::Fragment { directory, slots: vec![SlotId(0), SlotId(1)] };
+    assert_eq!(world.lead(fragment(d)), Reply::Refused(Errno::EBUSY));
+    assert_eq!(world.lead(fragment(first)), Reply::Refused(Errno::EBUSY));
+
+    deliver(&mut world, d, Vec::new(), true);
+    assert_eq!(world.lead(fragment(first)), Reply::Done);
+}
+
+#[test]
 fn inherited_acl_prevents_delegation_and_rename_keeps_it() {
     let mut world = World::new();
     let above = world.dir(ROOT, "above");

@@ -5,7 +5,7 @@
 //! in a delivery has no effect, and the other changes are applied.
 
 use pando_types::command::{Create, NewNode, Rename, RenameMode};
-use pando_types::delegation::{Delivered, Delivery, LocalChange};
+use pando_types::delegation::{Delivered, Delivery, LocalChange, conflict_name};
 use pando_types::limits::{CHANGES_PER_DELIVERY_MAX, INODES_PER_RESERVE_MAX};
 use pando_types::{Errno, FeatureLevel, FileKind, FileName, InodeId, ProjectId, Reply, SessionId};
 
@@ -38,6 +38,14 @@ fn load<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<Option<Delegation>
     Ok(txn.inode(id)?.map(Inode::delegation).transpose()?.flatten())
 }
 
+/// Whether a directory has a delegation, even a revoked one, whose holder may still deliver.
+pub(super) fn may_be_delivered<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<bool, EngineError> {
+    match load(txn, id)? {
+        Some(delegation) => super::session::may_return(txn, delegation.holder),
+        None => Ok(false),
+    }
+}
+
 /// The directory of a command that only its holder may send. A recall helps no other sender.
 fn own_directory<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<Head, OpError> {
     match names::directory(txn, id) {
@@ -52,11 +60,7 @@ pub(super) fn adopt<V: View>(txn: &mut Txn<'_, V>, session: SessionId, id: Inode
     if !head.is_dir() {
         return Err(Errno::ENOTDIR.into());
     }
-    // The holder of a revoked delegation may still deliver.
-    let has_holder = match load(txn, id)? {
-        Some(delegation) => super::session::may_return(txn, delegation.holder)?,
-        None => false,
-    };
+    let has_holder = may_be_delivered(txn, id)?;
     let is_plain = head.xattrs == 0 && head.flags & (DELEGATED | IS_FRAGMENT | IS_FRAGMENTED) == 0;
     if has_holder || !is_plain || txn.locks().has_names_in(id) || session == SessionId::LEADER {
         return Err(Errno::EBUSY.into());
@@ -163,7 +167,7 @@ pub(super) fn deliver<V: View>(
 /// The changes that may grow a project.
 fn parts(changes: &[Delivered], mut paid: Reservation) -> impl Iterator<Item = Part<'_>> + Clone {
     changes.iter().filter_map(move |delivered| match &delivered.change {
-        LocalChange::Create { create, inode } => {
+        LocalChange::Create { create, inode } | LocalChange::CreateGuarded { create, inode } => {
             Some(Part::Create { parent: create.parent, inode: *inode, payer: paid.take() })
         }
         LocalChange::Commit(commit) | LocalChange::CommitLogged(commit, _) | LocalChange::CommitGuarded(commit, ..) => {
@@ -180,7 +184,7 @@ fn parts(changes: &[Delivered], mut paid: Reservation) -> impl Iterator<Item = P
 fn is_within(directory: InodeId, delivered: &Delivered) -> bool {
     let slot = directory.slot();
     match &delivered.change {
-        LocalChange::Create { create, inode } => {
+        LocalChange::Create { create, inode } | LocalChange::CreateGuarded { create, inode } => {
             let children_slot = if let NewNode::Directory { slot } = &create.node { *slot } else { slot };
             [create.parent.slot(), inode.slot(), children_slot].iter().all(|other| *other == slot)
         }
@@ -203,7 +207,9 @@ fn is_locked<V: View>(txn: &Txn<'_, V>, delivered: &Delivered) -> bool {
     };
     let is_held = |inode: InodeId| txn.locks().is_inode_locked(inode) || txn.locks().is_position_locked(inode);
     match &delivered.change {
-        LocalChange::Create { create, .. } => locked(create.parent, &create.name),
+        LocalChange::Create { create, .. } | LocalChange::CreateGuarded { create, .. } => {
+            locked(create.parent, &create.name)
+        }
         LocalChange::Remove { parent, name, inode } | LocalChange::RemoveGuarded { parent, name, inode, .. } => {
             locked(*parent, name) || is_held(*inode)
         }
@@ -224,7 +230,10 @@ fn execute<V: View>(
     is_revoked: bool,
 ) -> Result<Reply, OpError> {
     match change {
-        LocalChange::Create { create, inode } => create_with_reserved_id(txn, delegation, create, *inode, paid.take()),
+        LocalChange::Create { create, inode } => {
+            create_with_reserved_id(txn, delegation, create, *inode, paid.take()).map(|_| Reply::Done)
+        }
+        LocalChange::CreateGuarded { create, inode } => create_guarded(txn, delegation, create, *inode, paid.take()),
         LocalChange::SetAttr { inode, change } => setattr::setattr(txn, *inode, change, None).map(|_| Reply::Done),
         LocalChange::Commit(commit) => commit::commit_within_allowance(txn, commit),
         LocalChange::CommitLogged(files, object) => logged::commit(txn, files, object, commit::commit_within_allowance),
@@ -243,7 +252,8 @@ fn execute<V: View>(
             Err(Errno::ESTALE.into())
         }
         LocalChange::Remove { parent, name, inode } | LocalChange::RemoveGuarded { parent, name, inode, .. } => {
-            match kind_of(txn, *parent, name, *inode)? {
+            let (name, kind) = &find_entry(txn, *parent, name, *inode)?;
+            match kind {
                 // The directory that holds this delivery's delegation must outlive it.
                 FileKind::Directory if load(txn, *inode)?.is_some() => Err(Errno::EBUSY.into()),
                 FileKind::Directory => unlink::rmdir(txn, *parent, name),
@@ -253,10 +263,12 @@ fn execute<V: View>(
                 _ => unlink::unlink(txn, SessionId::LEADER, *parent, name, None).map(|_| Reply::Done),
             }
         }
-        LocalChange::Rename { rename, inode } => match kind_of(txn, rename.parent, &rename.name, *inode)? {
-            FileKind::Directory => Err(Errno::EINVAL.into()),
-            _ => rename::rename(txn, SessionId::LEADER, &Rename { mode: RenameMode::NoReplace, ..rename.clone() })
-                .map(|_| Reply::Done),
+        LocalChange::Rename { rename, inode } => match find_entry(txn, rename.parent, &rename.name, *inode)? {
+            (_, FileKind::Directory) => Err(Errno::EINVAL.into()),
+            (name, _) => {
+                let rename = Rename { name, mode: RenameMode::NoReplace, ..rename.clone() };
+                rename::rename(txn, SessionId::LEADER, &rename).map(|_| Reply::Done)
+            }
         },
     }
 }
@@ -265,10 +277,47 @@ fn has_changed<V: View>(txn: &mut Txn<'_, V>, id: InodeId, version: u64) -> Resu
     Ok(txn.head(id)?.is_some_and(|head| !read::has_same_content(&head, version)))
 }
 
-/// ENOENT unless the name refers to this inode. After a revocation others may have changed it.
-fn kind_of<V: View>(txn: &mut Txn<'_, V>, parent: InodeId, name: &FileName, id: InodeId) -> Result<FileKind, OpError> {
-    let found = names::entry(txn, DentryPosition { parent, name })?;
-    Ok(found.filter(|(found, _)| *found == id).ok_or(Errno::ENOENT)?.1)
+/// The name or conflict name that refers to this inode. ENOENT if there is none: after a revocation
+/// others may have changed it.
+fn find_entry<V: View>(
+    txn: &mut Txn<'_, V>,
+    parent: InodeId,
+    name: &FileName,
+    id: InodeId,
+) -> Result<(FileName, FileKind), OpError> {
+    if let Some(kind) = kind_at(txn, DentryPosition { parent, name }, id)? {
+        return Ok((name.clone(), kind));
+    }
+    if txn.level() < FeatureLevel::GUARDED_CREATES {
+        return Err(Errno::ENOENT.into());
+    }
+    let name = conflict_name(name, id);
+    let kind = kind_at(txn, DentryPosition { parent, name: &name }, id)?.ok_or(Errno::ENOENT)?;
+    Ok((name, kind))
+}
+
+fn kind_at<V: View>(
+    txn: &mut Txn<'_, V>,
+    position: DentryPosition<'_>,
+    id: InodeId,
+) -> Result<Option<FileKind>, OpError> {
+    Ok(names::entry(txn, position)?.filter(|(found, _)| *found == id).map(|(_, kind)| kind))
+}
+
+fn create_guarded<V: View>(
+    txn: &mut Txn<'_, V>,
+    delegation: &mut Delegation,
+    create: &Create,
+    id: InodeId,
+    payer: ProjectId,
+) -> Result<Reply, OpError> {
+    match create_with_reserved_id(txn, delegation, create, id, payer) {
+        Err(OpError::Refused(Errno::EEXIST)) => {
+            let create = Create { name: conflict_name(&create.name, id), ..create.clone() };
+            create::create_as(txn, &create, create::Identity::Given { id, payer })
+        }
+        created => created.map(|_| Reply::Done),
+    }
 }
 
 fn create_with_reserved_id<V: View>(
@@ -282,7 +331,7 @@ fn create_with_reserved_id<V: View>(
         return Err(Errno::EINVAL.into());
     }
     removed_trees::refuse_delivered(txn, create.parent)?;
-    create::create_as(txn, create, create::Identity::Given { id, payer }).map(|_| Reply::Done)
+    create::create_as(txn, create, create::Identity::Given { id, payer })
 }
 
 /// Revokes a delegation, unless another session holds it.

@@ -10,10 +10,10 @@ use pando_types::fragments::{Cut, Fragments, MovedName};
 use pando_types::intent::{Step, Want};
 use pando_types::limits::ANCESTORS_PER_RENAME_MAX;
 use pando_types::reach::SlotLink;
-use pando_types::{Errno, FileKind, Format, FormatVersion, InodeId, Reply, SlotId, codec};
+use pando_types::{Errno, FeatureLevel, FileKind, Format, FormatVersion, InodeId, Reply, SlotId, codec};
 
 use super::names::{self, DentryPosition};
-use super::{OpError, acl, setattr, xattr};
+use super::{OpError, acl, delegation, setattr, xattr};
 use crate::error::{Corrupt, EngineError};
 use crate::keys::dentry;
 use crate::keys::inode::{HAS_DEFAULT_ACL, Head, IS_FRAGMENT, IS_FRAGMENTED, Inode};
@@ -25,7 +25,7 @@ use pando_types::acl::DEFAULT_XATTR;
 const MAP_VERSION: &FormatVersion = Format::FragmentMap.only();
 const CUT_VERSION: &FormatVersion = Format::FragmentCut.only();
 
-/// ENOENT, ENOTDIR; EINVAL if `slots` is empty, or has a duplicate or invalid slot.
+/// ENOENT, ENOTDIR, EBUSY; EINVAL if `slots` is empty, or has a duplicate or invalid slot.
 pub(super) fn fragment<V: View>(txn: &mut Txn<'_, V>, id: InodeId, slots: &[SlotId]) -> Result<Reply, OpError> {
     if !txn.owns(id.slot()) {
         return Ok(Reply::Elsewhere);
@@ -35,6 +35,7 @@ pub(super) fn fragment<V: View>(txn: &mut Txn<'_, V>, id: InodeId, slots: &[Slot
         return Ok(Reply::Done);
     }
     refuse_delegated_ancestor(txn, id, &head)?;
+    refuse_before_late_delivery(txn, id)?;
     let twice = slots.iter().enumerate().any(|(at, slot)| slots[..at].contains(slot));
     if slots.is_empty() || twice || slots.iter().any(|slot| slot.0 >= SlotId::COUNT) {
         return Err(Errno::EINVAL.into());
@@ -83,6 +84,25 @@ pub(super) fn refuse_delegated_ancestor<V: View>(
         let head = names::existing_head(txn, above)?;
         names::refuse_delegated(txn, above, &head)?;
         above = head.parent;
+    }
+    Ok(())
+}
+
+/// EBUSY while the holder of a revoked delegation may still deliver names into the directory. A
+/// delivery cannot reach a fragment.
+fn refuse_before_late_delivery<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<(), OpError> {
+    if txn.level() < FeatureLevel::GUARDED_CREATES {
+        return Ok(());
+    }
+    let mut at = id;
+    for _ in 0..ANCESTORS_PER_RENAME_MAX {
+        if at.slot() != id.slot() || at == InodeId::ROOT {
+            break;
+        }
+        if delegation::may_be_delivered(txn, at)? {
+            return Err(Errno::EBUSY.into());
+        }
+        at = names::existing_head(txn, at)?.parent;
     }
     Ok(())
 }

@@ -149,6 +149,7 @@ impl Hostile {
             5 => LocalChange::Rename { rename: hostile.rename(RenameMode::Replace), inode: hostile.inode() },
             0 => LocalChange::SetAttr { inode: hostile.inode(), change: hostile.change() },
             1 => LocalChange::Commit(hostile.commit()),
+            2 => LocalChange::CreateGuarded { create: hostile.create(), inode: hostile.inode() },
             _ => LocalChange::Create { create: hostile.create(), inode: hostile.inode() },
         };
         let changes = (0..self.0.below(6)).map(|_| {

@@ -186,7 +186,7 @@ fn changed_by(command: &Command) -> Vec<InodeId> {
 
 fn changed_locally(change: &LocalChange) -> Vec<InodeId> {
     match change {
-        LocalChange::Create { create, .. } => vec![create.parent],
+        LocalChange::Create { create, .. } | LocalChange::CreateGuarded { create, .. } => vec![create.parent],
         LocalChange::SetAttr { inode, .. } => vec![*inode],
         LocalChange::Remove { parent, inode, .. } | LocalChange::RemoveGuarded { parent, inode, .. } => {
             vec![*parent, *inode]

@@ -10,6 +10,7 @@ use crate::attr::Timestamp;
 use crate::command::{AttrChange, Commit, Create, LoggedObject, Rename, WriteGuard};
 use crate::ids::InodeId;
 use crate::level::FeatureLevel;
+use crate::limits::NAME_BYTES_MAX;
 use crate::name::FileName;
 
 /// Changes below a delegated directory, in the order in which they were made.
@@ -56,6 +57,21 @@ pub enum LocalChange {
     CommitGuarded(Commit, Option<LoggedObject>, Vec<Option<WriteGuard>>),
     /// Like `Remove`. Once the delegation is revoked, a file with another version stays: ESTALE.
     RemoveGuarded { parent: InodeId, name: FileName, inode: InodeId, version: u64 },
+    /// Like `Create`. If another client has taken the name, the inode gets its [`conflict_name`],
+    /// and the reply is [`crate::Reply::Inode`]. A later removal or rename finds it there.
+    CreateGuarded { create: Create, inode: InodeId },
+}
+
+/// The hidden name of an inode whose own name was taken: `.NAME.conflict-INODE`. A long name is
+/// shortened, but not within a UTF-8 character.
+pub fn conflict_name(name: &FileName, inode: InodeId) -> FileName {
+    let suffix = format!(".conflict-{}", inode.0);
+    let name = name.as_bytes();
+    let mut length = name.len().min(NAME_BYTES_MAX - 1 - suffix.len());
+    if let Ok(text) = str::from_utf8(name) {
+        length = text.floor_char_boundary(length);
+    }
+    FileName::new(&[b".", &name[..length], suffix.as_bytes()].concat()).expect("the name is short enough")
 }
 
 impl LocalChange {
@@ -67,6 +83,7 @@ impl LocalChange {
             LocalChange::CommitLogged(..) => FeatureLevel::LOGGED_SEGMENTS,
             LocalChange::CommitGuarded(..) => FeatureLevel::WRITE_LEASES,
             LocalChange::RemoveGuarded { .. } => FeatureLevel::GUARDED_REMOVALS,
+            LocalChange::CreateGuarded { .. } => FeatureLevel::GUARDED_CREATES,
         }
     }
 
@@ -76,8 +93,22 @@ impl LocalChange {
             LocalChange::Commit(commit)
             | LocalChange::CommitLogged(commit, _)
             | LocalChange::CommitGuarded(commit, ..) => Some(commit),
-            LocalChange::Create { .. } | LocalChange::SetAttr { .. } => None,
+            LocalChange::Create { .. } | LocalChange::CreateGuarded { .. } | LocalChange::SetAttr { .. } => None,
             LocalChange::Remove { .. } | LocalChange::RemoveGuarded { .. } | LocalChange::Rename { .. } => None,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn conflict_name_is_hidden_and_fits_any_name() {
+        let of = |name: &[u8], inode| conflict_name(&FileName::new(name).unwrap(), InodeId(inode));
+        assert_eq!(of(b"log.txt", 42).as_bytes(), b".log.txt.conflict-42");
+        assert_eq!(of(&[0xff; NAME_BYTES_MAX], u64::MAX).as_bytes().len(), NAME_BYTES_MAX);
+        let shortened = of("é".repeat(127).as_bytes(), 7);
+        assert!(str::from_utf8(shortened.as_bytes()).unwrap().ends_with("é.conflict-7"));
     }
 }

@@ -62,8 +62,8 @@ pub enum Reply {
     Delegated(Attr),
     /// A range of consecutive inode ids that the client may assign.
     Reserved { first: InodeId, count: u32 },
-    /// One reply for each delivered change, in order: [`Reply::Done`], [`Reply::Committed`] or
-    /// [`Reply::Refused`].
+    /// One reply for each delivered change, in order: [`Reply::Done`], [`Reply::Committed`],
+    /// [`Reply::Refused`], or [`Reply::Inode`] for an inode that has got its conflict name.
     Delivered(#[serde(deserialize_with = "crate::codec::nested")] Vec<Reply>),
     /// Nothing changed: the delegation of this directory must first be recalled from another
     /// client. Not final.

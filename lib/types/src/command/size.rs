@@ -42,7 +42,9 @@ impl Delivered {
     /// An upper bound of the bytes that this change adds to a delivery.
     pub fn encoded_bytes_max(&self) -> usize {
         let variable = match &self.change {
-            LocalChange::Create { create, .. } => create.name.as_bytes().len() + symlink_target(create),
+            LocalChange::Create { create, .. } | LocalChange::CreateGuarded { create, .. } => {
+                create.name.as_bytes().len() + symlink_target(create)
+            }
             LocalChange::SetAttr { .. } => 0,
             LocalChange::Commit(files) => commit(files),
             LocalChange::CommitLogged(files, object) => commit(files) + bytes(&object.0),

@@ -58,7 +58,7 @@ impl Publish {
 fn delivery(delivery: &Delivery, session: SessionId) -> Result<(), Errno> {
     refuse(delivery.changes.len() > CHANGES_PER_DELIVERY_MAX, Errno::E2BIG)?;
     delivery.changes.iter().try_for_each(|delivered| match &delivered.change {
-        LocalChange::Create { create: new, .. } => create(new),
+        LocalChange::Create { create: new, .. } | LocalChange::CreateGuarded { create: new, .. } => create(new),
         LocalChange::SetAttr { change, .. } => attr_change(change),
         LocalChange::CommitGuarded(files, _, guards) if guards.len() != files.files.len() => Err(Errno::EINVAL),
         LocalChange::Commit(files) | LocalChange::CommitGuarded(files, None, _) => commit(files, session),

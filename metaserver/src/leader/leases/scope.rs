@@ -200,7 +200,9 @@ fn delivered(changes: &[Delivered]) -> Touched {
     let mut touched = Touched::default();
     for Delivered { change, .. } in changes {
         match change {
-            LocalChange::Create { create, .. } => touched.directories.push(create.parent),
+            LocalChange::Create { create, .. } | LocalChange::CreateGuarded { create, .. } => {
+                touched.directories.push(create.parent)
+            }
             LocalChange::SetAttr { inode, .. } => touched.files.push(*inode),
             LocalChange::Remove { parent, inode, .. } | LocalChange::RemoveGuarded { parent, inode, .. } => {
                 touched.directories.extend([*parent, *inode])

@@ -27,7 +27,7 @@ pub struct Delegation {
 /// The command that has the same effect as a delivered change.
 fn as_command(change: &LocalChange) -> Command {
     match change.clone() {
-        LocalChange::Create { create, .. } => Command::Create(create),
+        LocalChange::Create { create, .. } | LocalChange::CreateGuarded { create, .. } => Command::Create(create),
         LocalChange::Commit(commit) => Command::Commit(commit),
         LocalChange::CommitLogged(commit, object) => Command::CommitLogged(commit, object),
         LocalChange::CommitGuarded(commit, object, guards) => Command::CommitGuarded(commit, object, guards),
@@ -123,7 +123,7 @@ impl Run {
             self.check_delivered(delivered, &command, reply);
             match &delivered.change {
                 _ if refusal(reply).is_some() => {}
-                LocalChange::Create { create, inode } => {
+                LocalChange::Create { create, inode } | LocalChange::CreateGuarded { create, inode } => {
                     self.add_file(create.parent, &create.name, *inode, Bytes::new());
                 }
                 _ => unlinked.extend(self.apply(&command, reply)),
@@ -168,7 +168,9 @@ impl Run {
     /// this does not tell whether the quota was full.
     fn may_exceed_quota(&self, change: &LocalChange) -> bool {
         let (payer, target) = match change {
-            LocalChange::Create { create, .. } => (self.delegations[&create.parent].payer, create.parent),
+            LocalChange::Create { create, .. } | LocalChange::CreateGuarded { create, .. } => {
+                (self.delegations[&create.parent].payer, create.parent)
+            }
             LocalChange::Commit(commit)
             | LocalChange::CommitLogged(commit, _)
             | LocalChange::CommitGuarded(commit, ..) => (None, commit.files[0].inode),
