@@ -189,6 +189,11 @@ impl Namespace {
     /// Delivers the pending changes of an inode's delegation. Returns the inode to ask for.
     async fn delivered(&self, inode: InodeId) -> InodeId {
         self.deliver_for(&[inode]).await;
+        self.after_merge(inode)
+    }
+
+    /// The inode itself, or the directory that has replaced it.
+    pub(crate) fn after_merge(&self, inode: InodeId) -> InodeId {
         self.merged_into(inode).unwrap_or(inode)
     }
 

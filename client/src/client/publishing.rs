@@ -42,6 +42,8 @@ impl Client {
         if attr.kind != FileKind::Directory {
             return self.prepare_file(attr.inode).await;
         }
+        // The name may have led to a directory that was merged into this one.
+        self.namespace.hints().record(parent, name, &attr);
         files.commit_all(self.namespace.hints().may_be_below(attr.inode, self.meta().root())).await?;
         if withdraws {
             return Ok(());
@@ -91,7 +93,8 @@ impl Client {
     /// Fails if a file of this directory has lost bytes after its `close` had returned.
     pub(super) async fn refuse_lost_after_close(&self, directory: InodeId) -> Result<(), FsError> {
         let files = &self.shared.files;
-        let lost = files.losses.select(|loss| loss.is_after_close && loss.directory.is_none_or(|own| own == directory));
+        let is_here = |own| self.namespace.after_merge(own) == self.namespace.after_merge(directory);
+        let lost = files.losses.select(|loss| loss.is_after_close && loss.directory.is_none_or(is_here));
         for (inode, _) in lost {
             Box::pin(files.refuse_lost(inode)).await?;
         }
@@ -172,7 +175,7 @@ impl Client {
 
     /// Whether a directory is `top`, or lies below it.
     async fn is_within(&self, directory: InodeId, top: InodeId) -> Result<bool, FsError> {
-        let mut at = directory;
+        let mut at = self.namespace.after_merge(directory);
         for _ in 0..ANCESTORS_PER_RENAME_MAX {
             if at == top || at == self.meta().root() {
                 break;

@@ -191,13 +191,17 @@ async fn over_several_deliveries(job: &Job) {
     let (waiting, other) = futures::join!(write_new(&machine, own, "waiting"), meanwhile);
     waiting.close().await.unwrap();
     machine.client().sync_directory(own).await.unwrap();
-    machine.client().sync_directory(top).await.unwrap();
+    machine.client().sync_own_changes().await.unwrap();
+    // The rename commits a file that was created through the old inode, whose whole path is known.
+    machine.client().lookup(InodeId::ROOT, &name("top-0")).await.unwrap();
+    let _open = write_new(&machine, own, "open").await;
+    machine.client().rename(top, &name("logs"), top, &name("done"), RenameMode::Replace).await.unwrap();
+    machine.reboot(true).await;
 
-    for text in ["sent", "unsent", "waiting"] {
+    for text in ["sent", "unsent", "waiting", "open"] {
         let inode = job.observer.client().lookup(other, &name(text)).await.unwrap().inode;
         assert_eq!(read_file(&job.observer, inode).await.unwrap(), content(inode));
     }
-    machine.client().close().await.unwrap();
 }
 
 /// A private directory is not merged into one that others can read.
