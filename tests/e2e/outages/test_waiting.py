@@ -272,8 +272,10 @@ def test_save_survives_a_kill_of_the_worker_for_lack_of_memory(cluster):
 def test_program_goes_on_in_its_new_directory_after_another_mount_has_made_it_too(cluster):
     mount, other = cluster.mount_service(), cluster.mount_service()
     before = "os.makedirs('run/first'); os.fsync(os.open('run', os.O_RDONLY))"
-    during = "os.makedirs('run/logs/a'); os.chdir('run/logs'); log = open('early', 'w', 1); log.write('1\\n')"
-    after = "log.write('2\\n'); log.close(); open('late', 'w').write('3'); assert len(os.listdir()) == 4"
+    during = "os.makedirs('run/logs/a'); os.chdir('run/logs'); "
+    during += "log = open('early', 'w', 1); log.write('1\\n')"
+    after = "log.write('2\\n'); log.close(); open('late', 'w').write('3'); "
+    after += "assert len(os.listdir()) == 4"
     program = paused(mount, before, f"{during}; input('made\\n'); {after}")
     cluster.servers[1].kill()
     resume(program)
