@@ -93,7 +93,10 @@ fn start(files: &dyn CheckpointFiles, path: &Path, begun: &[Attempt]) -> io::Res
 
 fn make_files(files: &dyn CheckpointFiles, attempt: &Path) -> io::Result<PathBuf> {
     let directory = attempt.join(FILES);
-    files.make_directory_if_absent(&directory)?;
+    if files.make_directory_if_absent(&directory)? {
+        // A mount that is cut off may have to merge it with another, which changes its inode.
+        files.sync_directory(&directory)?;
+    }
     Ok(directory)
 }
 
