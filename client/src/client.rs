@@ -368,6 +368,7 @@ impl Client {
         let attr = self.exact(attr, since).await?;
         self.namespace.hints().record(parent, name, &attr);
         self.shared.files.losses.note_found(&attr, parent);
+        self.note_real_name(parent, attr.inode);
         Ok(self.with_local_changes(attr))
     }
 
@@ -569,6 +570,7 @@ impl Client {
         for entry in &mut page.entries {
             if let Some(attr) = entry.attr.take() {
                 self.namespace.hints().record(inode, &entry.name, &attr);
+                self.note_real_name(inode, attr.inode);
                 entry.attr = Some(self.with_local_changes(attr));
             }
         }

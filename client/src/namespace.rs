@@ -386,6 +386,7 @@ impl Namespace {
         if let Some(target) = self.merged_into(parent) {
             return Box::pin(self.unlink(target, name, unheld)).await;
         }
+        self.delegations().taken.refuse(parent, name).await?;
         let unlinked = self.removal().meta.unlink(parent, name, unheld.map(|hint| hint.inode)).await;
         if let Ok(unlinked) = &unlinked {
             self.evict(unlinked.inode);
@@ -406,6 +407,7 @@ impl Namespace {
         if let Some(target) = self.merged_into(parent) {
             return Box::pin(self.rmdir(target, name)).await;
         }
+        self.delegations().taken.refuse(parent, name).await?;
         let found = self.delegations().of(parent).and_then(|delegation| delegation.lookup(parent, name));
         let removed = self.meta.rmdir(parent, name).await;
         if removed.is_ok() {
@@ -452,11 +454,11 @@ impl Namespace {
         if let Some(target) = self.merged_into(rename.new_parent) {
             return Box::pin(self.rename(Rename { new_parent: target, ..rename })).await;
         }
+        self.delegations().taken.refuse(rename.parent, &rename.name).await?;
         let are_distinct = self.are_distinct(&rename);
         let source = self.evict_named(from.0, &from.1);
         self.evict_named(to.0, &to.1);
         let renamed = self.removal().meta.rename(rename).await;
-        renamed.iter().for_each(|renamed| self.delegations().lost.note_rename(renamed.inode));
         // A rename between two links of one inode succeeds, replaces nothing, and keeps both names.
         let has_moved = renamed.as_ref().is_ok_and(|renamed| are_distinct || renamed.replaced.is_some());
         match source {

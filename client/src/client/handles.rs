@@ -152,6 +152,22 @@ impl Client {
         }
     }
 
+    /// Call it when a program has found an inode in a directory.
+    pub(super) fn note_real_name(&self, parent: InodeId, inode: InodeId) {
+        let lost = &self.namespace.delegations().lost;
+        if lost.is_missing(inode) && !lost.is_missing(parent) {
+            self.end_name_errors(inode);
+        }
+    }
+
+    /// Ends the errors of an inode that has not got the name of its create, unless it is open.
+    fn end_name_errors(&self, inode: InodeId) {
+        let lost = &self.namespace.delegations().lost;
+        if lost.is_missing(inode) && !self.is_open(inode) {
+            lost.end_missing(inode);
+        }
+    }
+
     /// Like [`Client::flush`], for a program that may ignore the result of `close`. It fails only
     /// once the file's shard knows that data is missing, so it waits through an outage of that
     /// shard, or until `is_given_up` returns true.
@@ -196,7 +212,9 @@ impl Client {
     pub async fn release(&self, handle: HandleId) {
         // The commit could wait forever for the task that has panicked.
         if self.check_no_panic().is_ok() {
+            let inode = self.shared.files.inode(handle);
             self.shared.files.release(handle).await;
+            inode.into_iter().for_each(|inode| self.end_name_errors(inode));
         }
     }
 

@@ -42,6 +42,9 @@ impl Namespace {
     /// The delegation that has a name, and its inode, if changes of it can be local.
     fn local_entry(&self, parent: InodeId, name: &FileName) -> Option<(Arc<HeldDelegation>, InodeId, FileKind)> {
         let delegation = self.has_async_names().then(|| self.delegations().of(parent))??;
+        if self.delegations().taken.kept_for(parent, name).is_some() {
+            return None;
+        }
         let (inode, kind) = match delegation.lookup(parent, name)? {
             DelegatedLookup::Absent => return None,
             DelegatedLookup::NameOnly(inode, kind) => (inode, kind),

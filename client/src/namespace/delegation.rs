@@ -14,6 +14,7 @@ mod lost_changes;
 mod merged_directories;
 mod redelivery;
 mod schedule;
+mod taken_names;
 mod tree;
 
 use std::collections::BTreeMap;
@@ -33,6 +34,7 @@ pub(crate) use directory::{HeldDelegation, LocalOutcome};
 use lost_changes::LostChanges;
 use merged_directories::MergedDirectories;
 use schedule::DeliverySchedule;
+use taken_names::TakenNames;
 pub(crate) use tree::{DelegatedLookup, DelegatedTree};
 
 /// The most delegations of one client. Further directories are created without one.
@@ -54,6 +56,7 @@ pub(crate) struct Delegations {
     roots: Mutex<BTreeMap<InodeId, Arc<HeldDelegation>>>,
     pub(crate) lost: Arc<LostChanges>,
     pub(crate) merged: Arc<MergedDirectories>,
+    pub(crate) taken: Arc<TakenNames>,
     schedule: Arc<DeliverySchedule>,
     /// Held while the changes of a predecessor are delivered.
     redelivering: tokio::sync::Mutex<()>,
@@ -67,6 +70,7 @@ impl Delegations {
             roots: Mutex::default(),
             lost: Arc::new(LostChanges::new(meta.mount_state().clone())),
             merged: Arc::new(MergedDirectories::new(meta.mount_state().clone())),
+            taken: Arc::new(TakenNames::new(meta.clone())),
             schedule: Arc::default(),
             redelivering: tokio::sync::Mutex::default(),
             meta,
@@ -74,7 +78,12 @@ impl Delegations {
     }
 
     fn conflict_resolver(&self) -> ConflictResolver {
-        ConflictResolver { meta: self.meta.clone(), lost: self.lost.clone(), merged: self.merged.clone() }
+        ConflictResolver {
+            meta: self.meta.clone(),
+            lost: self.lost.clone(),
+            merged: self.merged.clone(),
+            taken: self.taken.clone(),
+        }
     }
 
     fn roots(&self) -> MutexGuard<'_, BTreeMap<InodeId, Arc<HeldDelegation>>> {

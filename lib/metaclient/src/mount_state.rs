@@ -100,6 +100,7 @@ pub enum StateKind {
     KernelSize = 36,
     HandleOpener = 37,
     MergedDirectory = 38,
+    TakenName = 39,
 }
 
 /// The content of the records of one kind.

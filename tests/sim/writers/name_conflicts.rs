@@ -37,6 +37,8 @@ pub async fn run(job: &Job) {
     }
     over_several_deliveries(job).await;
     with_another_mode(job).await;
+    with_another_owner(job).await;
+    with_a_late_rename(job).await;
     with_later_changes(job).await;
 }
 
@@ -204,12 +206,46 @@ async fn over_several_deliveries(job: &Job) {
     }
 }
 
-/// A private directory is not merged into one that others can read.
+async fn private_directory(machine: &Machine, parent: InodeId, uid: u32) -> InodeId {
+    let node = NewNode::Directory { slot: parent.slot() };
+    let private = Create { parent, name: name("data"), node, mode: 0o700, umask: 0, uid, gid: 0 };
+    machine.client().create(private).await.unwrap().inode
+}
+
+/// The merged directory stays private.
 async fn with_another_mode(job: &Job) {
     let (machine, top) = cut_off_holder(job, false).await;
-    let node = NewNode::Directory { slot: top.slot() };
-    let private = Create { parent: top, name: name("data"), node, mode: 0o700, umask: 0, uid: 0, gid: 0 };
-    let own = machine.client().create(private).await.unwrap().inode;
+    let file = write_new(&machine, private_directory(&machine, top, 0).await, "secret").await;
+    let other = mkdir(&job.machines[1], top, "data").await;
+    machine.link.set(LinkState::Up);
+
+    file.close().await.unwrap();
+    job.observer.client().lookup(other, &name("secret")).await.unwrap();
+    assert_eq!(job.observer.client().getattr(other).await.unwrap().mode, 0o700);
+}
+
+/// A rename of an empty file spares the data that the other machine has written into it since.
+async fn with_a_late_rename(job: &Job) {
+    let (machine, top) = cut_off_holder(job, false).await;
+    machine.link.set(LinkState::Up);
+    let inode = create(&machine, top, "old", NewNode::File).await.unwrap();
+    sleep(SILENCE).await;
+    machine.link.set(LinkState::Down);
+    machine.client().rename(top, &name("old"), top, &name("new"), RenameMode::Replace).await.unwrap();
+    job.machines[1].client().lookup(top, &name("old")).await.unwrap();
+    let file = SimFile::open(&job.machines[1], inode, UNSTAGED).await.unwrap();
+    file.write(0, b"data").await.unwrap();
+    file.close().await.unwrap();
+    machine.link.set(LinkState::Up);
+
+    assert_eq!(machine.client().sync_directory(top).await.unwrap_err().errno, Errno::ESTALE);
+    assert_eq!(list_tree(&job.observer, top).await.1, BTreeMap::from([("old".to_owned(), inode)]));
+}
+
+/// A private directory is not merged into another user's. The errors end when it is rescued.
+async fn with_another_owner(job: &Job) {
+    let (machine, top) = cut_off_holder(job, false).await;
+    let own = private_directory(&machine, top, 1000).await;
     let below = mkdir(&machine, own, "below").await;
     let file = write_new(&machine, below, "secret").await;
     let inode = file.inode;
@@ -222,6 +258,24 @@ async fn with_another_mode(job: &Job) {
     let kept = format!("{}/below/secret", conflict_name(&name("data"), own));
     assert_eq!(list_tree(&job.observer, top).await.1, BTreeMap::from([(kept, inode)]));
     assert_eq!(read_file(&job.observer, inode).await.unwrap(), content(inode));
+
+    machine.crash(Duration::ZERO).await;
+    let client = machine.client();
+    let published = client.rename(top, &name("data"), top, &name("done"), RenameMode::Replace).await;
+    assert_eq!(published.unwrap_err().errno, Errno::EIO);
+    assert_eq!(client.rmdir(top, &name("data")).await.unwrap_err().errno, Errno::EIO);
+
+    let kept_as = conflict_name(&name("data"), own);
+    job.observer.client().rename(top, &kept_as, top, &name("rescued"), RenameMode::Replace).await.unwrap();
+    client.rmdir(top, &name("data")).await.unwrap();
+    for (parent, text) in [(top, "rescued"), (own, "below"), (below, "secret")] {
+        client.lookup(parent, &name(text)).await.unwrap();
+    }
+    write_new(&machine, below, "more").await.close().await.unwrap();
+    let again = SimFile::open(&machine, inode, UNSTAGED).await.unwrap();
+    again.write(0, b"again").await.unwrap();
+    again.sync().await.unwrap();
+    again.close().await.unwrap();
 }
 
 /// A removal or a rename ends a conflict, and a rename can cause one.

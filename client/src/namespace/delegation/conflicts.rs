@@ -9,7 +9,7 @@
 use std::sync::Arc;
 
 use pando_metaclient::Meta;
-use pando_types::command::{Rename, RenameMode};
+use pando_types::command::{AttrChange, Rename, RenameMode};
 use pando_types::delegation::{LocalChange, conflict_name};
 use pando_types::limits::DIR_ENTRIES_PER_PAGE_MAX;
 use pando_types::request::{DirectoryEntry, ReadDir};
@@ -17,6 +17,10 @@ use pando_types::{Attr, Errno, ErrorKind, FileKind, FileName, FsError, InodeId, 
 
 use super::lost_changes::{Affected, LostChanges};
 use super::merged_directories::MergedDirectories;
+use super::taken_names::TakenNames;
+
+const READ_AND_SEARCH: u32 = 0o5;
+const WRITE_AND_SEARCH: u32 = 0o3;
 
 /// The conflicts in the deliveries of one delegation.
 #[derive(Default)]
@@ -71,6 +75,7 @@ pub(super) struct ConflictResolver {
     pub(super) meta: Meta,
     pub(super) lost: Arc<LostChanges>,
     pub(super) merged: Arc<MergedDirectories>,
+    pub(super) taken: Arc<TakenNames>,
 }
 
 impl ConflictResolver {
@@ -96,6 +101,7 @@ impl ConflictResolver {
             }
             match self.find(entry.wanted_parent, &entry.wanted_name).await? {
                 Some(other) if can_merge(&own, &other) => {
+                    self.restrict(&other, &own).await?;
                     pending.extend(self.list(own.inode).await?.into_iter().map(|child| MisplacedEntry {
                         inode: child.inode,
                         parent: own.inode,
@@ -115,6 +121,16 @@ impl ConflictResolver {
         Ok(())
     }
 
+    /// Keeps those out of `other` who could not have entered `own`, which was created earlier.
+    async fn restrict(&self, other: &Attr, own: &Attr) -> Result<(), FsError> {
+        let excluded = excluded_classes(own, other);
+        if excluded != 0 {
+            let change = AttrChange { mode: Some(other.mode & !excluded), ..AttrChange::default() };
+            self.meta.setattr(other.inode, change, None).await?;
+        }
+        Ok(())
+    }
+
     /// Leaves an entry under its conflict name, and makes the syncs of its whole tree fail.
     async fn set_aside(&self, entry: &MisplacedEntry, kind: FileKind) -> Result<(), FsError> {
         let error = name_taken();
@@ -126,6 +142,7 @@ impl ConflictResolver {
             let subdirectories = children.iter().filter(|child| child.kind == FileKind::Directory);
             directories.extend(subdirectories.map(|child| child.inode));
         }
+        self.taken.insert(entry.wanted_parent, &entry.wanted_name, entry.inode);
         let kept_as = conflict_name(&entry.wanted_name, entry.inode);
         tracing::error!(name = %entry.wanted_name, %kept_as, "{}", error.detail);
         if entry.parent != entry.wanted_parent {
@@ -190,14 +207,64 @@ impl ConflictResolver {
     }
 }
 
-/// Otherwise a merge could put files where their user may not write, or where others may read.
+/// A merge must not put files where their user may not write, or show them to other users. Only
+/// the directory of the same owner can be restricted for that.
 fn can_merge(own: &Attr, other: &Attr) -> bool {
-    let protection = |attr: &Attr| (attr.kind, attr.uid, attr.gid, attr.mode);
-    own.kind == FileKind::Directory && protection(own) == protection(other)
+    if own.kind != FileKind::Directory || other.kind != FileKind::Directory {
+        return false;
+    }
+    let may_create = rights_of_stranger(other, own.gid) & WRITE_AND_SEARCH == WRITE_AND_SEARCH;
+    let may_see = rights_of_stranger(own, other.gid) & READ_AND_SEARCH == READ_AND_SEARCH;
+    own.uid == other.uid || may_create && may_see && excluded_classes(own, other) == 0
+}
+
+/// The permission bits of a user who is not the owner, and is in this group.
+fn rights_of_stranger(directory: &Attr, gid: u32) -> u32 {
+    if directory.gid == gid { directory.mode >> 3 & 0o7 } else { directory.mode & 0o7 }
+}
+
+/// The mode bits of the group and of all others, if they see more in `other` than in `own`.
+fn excluded_classes(own: &Attr, other: &Attr) -> u32 {
+    let mut excluded = 0;
+    if other.mode >> 3 & READ_AND_SEARCH & !rights_of_stranger(own, other.gid) != 0 {
+        excluded |= 0o070;
+    }
+    if other.mode & READ_AND_SEARCH & !own.mode != 0 {
+        excluded |= 0o007;
+    }
+    excluded
 }
 
 fn name_taken() -> FsError {
     let detail = "another client has created the same name while this one was cut off; \
                   this client's entry is kept as `.NAME.conflict-INODE`";
     FsError { detail: detail.into(), ..FsError::user(Errno::EIO) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::file::testing;
+
+    fn directory(uid: u32, gid: u32, mode: u32) -> Attr {
+        Attr { kind: FileKind::Directory, uid, gid, mode, ..testing::attr(InodeId(1)) }
+    }
+
+    #[test]
+    fn directories_of_one_owner_merge_and_the_more_private_mode_wins() {
+        let other = directory(1, 1, 0o775);
+        for (gid, mode, excluded) in [(1, 0o755, 0), (1, 0o750, 0o007), (2, 0o750, 0o077), (1, 0o700, 0o077)] {
+            assert!(can_merge(&directory(1, gid, mode), &other));
+            assert_eq!(excluded_classes(&directory(1, gid, mode), &other), excluded);
+        }
+    }
+
+    #[test]
+    fn directories_of_two_users_merge_only_if_no_user_gains_access() {
+        assert!(can_merge(&directory(1, 1, 0o777), &directory(2, 2, 0o777)));
+        assert!(can_merge(&directory(1, 9, 0o2770), &directory(2, 9, 0o2770)));
+        assert!(!can_merge(&directory(1, 9, 0o775), &directory(2, 9, 0o755)));
+        assert!(!can_merge(&directory(1, 9, 0o770), &directory(2, 9, 0o775)));
+        assert!(!can_merge(&directory(1, 1, 0o700), &directory(2, 2, 0o703)));
+    }
 }

@@ -1,7 +1,7 @@
 //! Delegated changes that their shard never applied.
 //!
-//! Invariants: the next sync of an affected inode fails, and every sync of an inode whose create
-//! was lost. A flush of the whole mount fails for a loss that nobody has been told of yet.
+//! Invariants: the next sync of an affected inode fails, and every sync of an inode that has not
+//! got its name. A flush of the whole mount fails for a loss that nobody has been told of yet.
 
 use std::collections::HashMap;
 
@@ -102,7 +102,7 @@ impl LostChanges {
     pub(super) fn record_refusal(&self, change: &LocalChange, errno: Errno) {
         self.record(affected_inodes(change).into_iter().flatten(), &FsError::user(errno));
         // The file keeps its old name, so no reader of the new one gets its bytes.
-        if let (LocalChange::Rename { inode, .. }, Errno::EEXIST) = (change, errno) {
+        if let (LocalChange::Rename { inode, .. }, Errno::EEXIST | Errno::ESTALE) = (change, errno) {
             self.record([Affected::Created(*inode)], &Errno::EIO.into());
         }
     }
@@ -125,10 +125,15 @@ impl LostChanges {
         self.inodes.lock().get(&inode).is_some_and(|change| change.is_missing)
     }
 
-    /// Call it when a program has renamed an inode: it has the wanted name now.
-    pub(crate) fn note_rename(&self, inode: InodeId) {
-        if self.is_missing(inode) {
-            self.inodes.lock().remove(&inode);
+    /// Call it when no program can still know an inode by the name that it has not got. A loss that
+    /// nobody was told of stays for the next sync.
+    pub(crate) fn end_missing(&self, inode: InodeId) {
+        let mut lost = self.inodes.lock();
+        let Some(change) = lost.get_mut(&inode).filter(|change| change.is_missing) else { return };
+        change.is_missing = false;
+        change.save(&self.state, inode);
+        if change.is_reported {
+            lost.remove(&inode);
         }
     }
 

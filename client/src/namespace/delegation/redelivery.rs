@@ -57,6 +57,7 @@ impl Delegations {
     pub(crate) async fn begin_redelivery(&self) -> Result<Redelivery<'_>, FsError> {
         self.lost.inherit()?;
         self.merged.inherit()?;
+        self.taken.inherit()?;
         let state = self.meta.mount_state();
         let mut outboxes: BTreeMap<InodeId, Outbox> = BTreeMap::new();
         for (SavedDelegation(root), _) in state.inherit()? {

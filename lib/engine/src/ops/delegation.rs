@@ -263,6 +263,12 @@ fn execute<V: View>(
                 _ => unlink::unlink(txn, SessionId::LEADER, *parent, name, None).map(|_| Reply::Done),
             }
         }
+        // Only a file without data is renamed locally. Its client would overwrite that of another.
+        LocalChange::Rename { inode, .. }
+            if is_revoked && txn.level() >= FeatureLevel::GUARDED_CREATES && is_written(txn, *inode)? =>
+        {
+            Err(Errno::ESTALE.into())
+        }
         LocalChange::Rename { rename, inode } => match find_entry(txn, rename.parent, &rename.name, *inode)? {
             (_, FileKind::Directory) => Err(Errno::EINVAL.into()),
             (name, _) => {
@@ -275,6 +281,10 @@ fn execute<V: View>(
 
 fn has_changed<V: View>(txn: &mut Txn<'_, V>, id: InodeId, version: u64) -> Result<bool, EngineError> {
     Ok(txn.head(id)?.is_some_and(|head| !read::has_same_content(&head, version)))
+}
+
+fn is_written<V: View>(txn: &mut Txn<'_, V>, id: InodeId) -> Result<bool, EngineError> {
+    Ok(txn.head(id)?.is_some_and(|head| head.kind == FileKind::File && head.size > 0))
 }
 
 /// The name or conflict name that refers to this inode. ENOENT if there is none: after a revocation

@@ -49,7 +49,8 @@ pub enum LocalChange {
     Commit(Commit),
     /// A name of this inode was removed. The client does not have it open; a directory is empty.
     Remove { parent: InodeId, name: FileName, inode: InodeId },
-    /// This inode, which is not a directory, has moved to a name that was free.
+    /// This inode, which is not a directory, has moved to a name that was free. Once the
+    /// delegation is revoked, a file that has got data keeps its name: ESTALE.
     Rename { rename: Rename, inode: InodeId },
     /// See [`crate::Command::CommitLogged`].
     CommitLogged(Commit, LoggedObject),
