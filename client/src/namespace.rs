@@ -459,6 +459,7 @@ impl Namespace {
         let source = self.evict_named(from.0, &from.1);
         self.evict_named(to.0, &to.1);
         let renamed = self.removal().meta.rename(rename).await;
+        renamed.iter().for_each(|_| self.delegations().taken.remove(to.0, &to.1));
         // A rename between two links of one inode succeeds, replaces nothing, and keeps both names.
         let has_moved = renamed.as_ref().is_ok_and(|renamed| are_distinct || renamed.replaced.is_some());
         match source {
@@ -499,6 +500,7 @@ impl Namespace {
 
     /// Records that a server has set a name to an inode, or removed it.
     fn set_entry(&self, parent: InodeId, name: &FileName, to: Option<(InodeId, FileKind)>) {
+        self.delegations().taken.remove(parent, name);
         if let Some(delegation) = self.delegations().of(parent) {
             delegation.update_tree(|tree| tree.set_entry(parent, name, to));
         }

@@ -4,8 +4,10 @@
 //! never staged, is replaced together with that file, and adds no name to the directory.
 
 use std::io::{self, ErrorKind};
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use pando_types::delegation::is_conflict_name;
 use pando_types::limits::XATTR_VALUE_BYTES_MAX;
 use pando_types::manifest::{CheckpointManifest, ManifestFile};
 
@@ -34,7 +36,8 @@ impl ChangedFile {
     }
 }
 
-/// Lists the files of an attempt, without its marker and its symbolic links.
+/// Lists the files of an attempt, without its marker and its symbolic links. Fails if an entry has
+/// not got its name.
 pub(super) fn of_tree(files: &dyn CheckpointFiles, top: &Path) -> io::Result<CheckpointManifest> {
     let mut manifest = CheckpointManifest { files: Vec::new(), is_complete: true };
     let mut room = (PARTS_MAX - 1) * XATTR_VALUE_BYTES_MAX;
@@ -44,6 +47,10 @@ pub(super) fn of_tree(files: &dyn CheckpointFiles, top: &Path) -> io::Result<Che
         manifest.is_complete &= entries.is_some();
         for entry in entries.into_iter().flatten().filter(|entry| !entry.is_symlink) {
             let path = directory.join(&entry.name);
+            if is_conflict_name(entry.name.as_bytes()) {
+                let reason = format!("two mounts have created one name; rename or remove {}", top.join(path).display());
+                return Err(io::Error::other(reason));
+            }
             if entry.is_directory {
                 directories.push(path);
             } else if path != Path::new(MARKER_FILE) {

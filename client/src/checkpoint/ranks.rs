@@ -93,11 +93,13 @@ fn start(files: &dyn CheckpointFiles, path: &Path, begun: &[Attempt]) -> io::Res
 
 fn make_files(files: &dyn CheckpointFiles, attempt: &Path) -> io::Result<PathBuf> {
     let directory = attempt.join(FILES);
-    if files.make_directory_if_absent(&directory)? {
-        // A mount that is cut off may have to merge it with another, which changes its inode.
-        files.sync_directory(&directory)?;
+    files.make_directory_if_absent(&directory)?;
+    // Until then, a mount that is cut off may have another directory than the other ranks.
+    match files.sync_directory(&directory) {
+        // The rank may be about to write that file again.
+        Err(_) if files.has_lost_files(&directory)? => Ok(directory),
+        synced => synced.map(|()| directory),
     }
-    Ok(directory)
 }
 
 /// The times of the files that were created while a rank was running.
@@ -320,6 +322,19 @@ mod tests {
         });
         assert!(progress.contains(&Progress::Published) && !progress.contains(&Progress::Waiting(MANY)));
         assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn checkpoint_with_a_conflict_of_names_is_published_only_after_its_repair() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("step");
+        let kept = begin(&path, None).unwrap().join(".model.conflict-42");
+        std::fs::create_dir(&kept).unwrap();
+        for _ in 0..2 {
+            assert!(done(&path, 0, 1, None).unwrap_err().to_string().ends_with(".model.conflict-42"));
+        }
+        std::fs::rename(&kept, kept.with_file_name("model")).unwrap();
+        assert_eq!(done(&path, 0, 1, None).unwrap(), Progress::Published);
     }
 
     #[test]

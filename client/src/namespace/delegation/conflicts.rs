@@ -213,8 +213,8 @@ fn can_merge(own: &Attr, other: &Attr) -> bool {
     if own.kind != FileKind::Directory || other.kind != FileKind::Directory {
         return false;
     }
-    let may_create = rights_of_stranger(other, own.gid) & WRITE_AND_SEARCH == WRITE_AND_SEARCH;
-    let may_see = rights_of_stranger(own, other.gid) & READ_AND_SEARCH == READ_AND_SEARCH;
+    let may_create = own.uid == 0 || rights_of_stranger(other, own.gid) & WRITE_AND_SEARCH == WRITE_AND_SEARCH;
+    let may_see = other.uid == 0 || rights_of_stranger(own, other.gid) & READ_AND_SEARCH == READ_AND_SEARCH;
     own.uid == other.uid || may_create && may_see && excluded_classes(own, other) == 0
 }
 
@@ -263,6 +263,8 @@ mod tests {
     fn directories_of_two_users_merge_only_if_no_user_gains_access() {
         assert!(can_merge(&directory(1, 1, 0o777), &directory(2, 2, 0o777)));
         assert!(can_merge(&directory(1, 9, 0o2770), &directory(2, 9, 0o2770)));
+        assert!(can_merge(&directory(0, 0, 0o755), &directory(2, 2, 0o755)));
+        assert!(!can_merge(&directory(0, 0, 0o700), &directory(2, 2, 0o700)));
         assert!(!can_merge(&directory(1, 9, 0o775), &directory(2, 9, 0o755)));
         assert!(!can_merge(&directory(1, 9, 0o770), &directory(2, 9, 0o775)));
         assert!(!can_merge(&directory(1, 1, 0o700), &directory(2, 2, 0o703)));

@@ -72,6 +72,13 @@ impl TakenNames {
         names.get(&(parent, name.clone())).map(|taken| taken.kept)
     }
 
+    /// Call it when a program has given the name to an inode, so that it is this client's again.
+    pub(crate) fn remove(&self, parent: InodeId, name: &FileName) {
+        if self.kept_for(parent, name).is_some() {
+            self.names.write().remove(&(parent, name.clone()));
+        }
+    }
+
     /// EIO until somebody has renamed or removed the entry that this client has created.
     pub(crate) async fn refuse(&self, parent: InodeId, name: &FileName) -> Result<(), FsError> {
         let Some(kept) = self.kept_for(parent, name) else { return Ok(()) };
@@ -83,7 +90,7 @@ impl TakenNames {
                 Err(FsError { detail: detail.into(), ..FsError::user(Errno::EIO) })
             }
             Err(error) if error.errno == Errno::ENOENT => {
-                self.names.write().remove(&(parent, name.clone()));
+                self.remove(parent, name);
                 Ok(())
             }
             Err(error) => Err(error),

@@ -63,10 +63,19 @@ pub enum LocalChange {
     CreateGuarded { create: Create, inode: InodeId },
 }
 
+const CONFLICT_INFIX: &str = ".conflict-";
+
+/// Whether [`conflict_name`] can have made this name.
+pub fn is_conflict_name(name: &[u8]) -> bool {
+    let digits = name.iter().rev().take_while(|byte| byte.is_ascii_digit()).count();
+    let stem = name[..name.len() - digits].strip_suffix(CONFLICT_INFIX.as_bytes());
+    digits > 0 && stem.is_some_and(|stem| stem.len() > 1 && stem.starts_with(b"."))
+}
+
 /// The hidden name of an inode whose own name was taken: `.NAME.conflict-INODE`. A long name is
 /// shortened, but not within a UTF-8 character.
 pub fn conflict_name(name: &FileName, inode: InodeId) -> FileName {
-    let suffix = format!(".conflict-{}", inode.0);
+    let suffix = format!("{CONFLICT_INFIX}{}", inode.0);
     let name = name.as_bytes();
     let mut length = name.len().min(NAME_BYTES_MAX - 1 - suffix.len());
     if let Ok(text) = str::from_utf8(name) {
@@ -111,5 +120,9 @@ mod tests {
         assert_eq!(of(&[0xff; NAME_BYTES_MAX], u64::MAX).as_bytes().len(), NAME_BYTES_MAX);
         let shortened = of("é".repeat(127).as_bytes(), 7);
         assert!(str::from_utf8(shortened.as_bytes()).unwrap().ends_with("é.conflict-7"));
+        assert!(is_conflict_name(shortened.as_bytes()));
+        for other in ["log.conflict-7", ".log.conflict-", ".conflict-7", ".log.conflict-7x", "7"] {
+            assert!(!is_conflict_name(other.as_bytes()), "{other}");
+        }
     }
 }
