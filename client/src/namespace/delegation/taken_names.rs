@@ -87,7 +87,7 @@ impl TakenNames {
             Ok(_) => {
                 let detail = format!("{name} is another client's entry; first rename or remove {kept_as}");
                 tracing::warn!("a call fails because {detail}");
-                Err(FsError { detail: detail.into(), ..FsError::user(Errno::EIO) })
+                Err(FsError { detail, ..FsError::user(Errno::EIO) })
             }
             Err(error) if error.errno == Errno::ENOENT => {
                 self.remove(parent, name);
