@@ -137,6 +137,9 @@ impl Run {
     }
 
     fn check_delivered(&mut self, delivered: &Delivered, command: &Command, reply: &Reply) {
+        if self.is_late_rename_of_data(&delivered.change) {
+            return assert_eq!(refusal(reply), Some(Errno::ESTALE), "{delivered:?}");
+        }
         let conflicts = self.conflicts(&self.view(), command);
         let removal = if matches!(command, Command::Create(_)) { self.removal(command) } else { Removal::None };
         // A step removes a tree after its deliveries, so each removal is older than this step.
@@ -155,6 +158,11 @@ impl Run {
         } else if removal != Removal::None {
             self.count("delivered into a removed tree");
         }
+    }
+
+    fn is_late_rename_of_data(&self, change: &LocalChange) -> bool {
+        let LocalChange::Rename { rename, inode } = change else { return false };
+        self.delegations[&rename.parent].payer.is_none() && !self.tree.files[inode].is_empty()
     }
 
     /// A delivery reads no other shard, so such a rename gets EINVAL instead of EEXIST.
