@@ -271,7 +271,7 @@ def test_clone_outlasts_its_deadline_and_a_kill_of_the_controller(cluster, drive
         os.close(descriptor)
     with refused("DEADLINE_EXCEEDED"):
         driver.create("copy", source=of_volume(volume), seconds=0.1)
-    harness.wait_until("a part", (root / "volumes/copy/incomplete/data").exists)
+    harness.wait_until("a part", (root / "volumes/copy/incomplete/.pando-copy").exists)
     with refused("ABORTED"):
         driver.create("copy", source=of_volume(volume))
     driver.controller.kill()
