@@ -282,7 +282,7 @@ pub const LAYERS: &[Layer] = &[
             "request",
             "command",
             "interim",
-            "access_key cache_group caller damage foreign fragments holdings intent manifest mount_summary note snapshot uses worker_report",
+            "access_key cache_group caller damage foreign fragments holdings intent kept_files manifest mount_summary note snapshot uses worker_report",
             "acl name project report",
             "withdrawn",
             "backup error pando_attributes range_set status",

@@ -317,6 +317,8 @@ mod intent_test;
 #[cfg(test)]
 mod interim_test;
 #[cfg(test)]
+mod kept_files_test;
+#[cfg(test)]
 mod level_test;
 #[cfg(test)]
 mod logged_test;

@@ -201,6 +201,7 @@ impl<'v, V: View> Check<'v, V> {
             KeyKind::SlotLink => drop(keys::slot_link::parse(key)?),
             KeyKind::Frozen => drop(keys::frozen::decode(value)?),
             KeyKind::EndedSession => self.ended_session(rest, value)?,
+            KeyKind::KeptFiles => self.kept_files(rest, value)?,
             KeyKind::Removed => {}
             KeyKind::Level => drop(keys::level::decode(value)?),
             KeyKind::Divergence => drop(keys::divergence::decode(value)?),

@@ -34,6 +34,7 @@ pub mod home_snapshot;
 pub mod inode;
 pub mod intent;
 pub mod interim_snapshots;
+pub mod kept_files;
 pub mod layout;
 pub mod level;
 pub mod logged;
@@ -174,11 +175,13 @@ pub enum KeyKind {
     EndedSession = 0x5f,
     /// The changes of snapshots that shard 0 has yet to adopt.
     InterimSnapshots = 0x60,
+    /// The files that a session's client may have open.
+    KeptFiles = 0x61,
 }
 
 impl KeyKind {
     /// Every kind, in key order.
-    pub const ALL: [KeyKind; 51] = {
+    pub const ALL: [KeyKind; 52] = {
         use KeyKind::*;
         [
             Counter,
@@ -232,6 +235,7 @@ impl KeyKind {
             Frozen,
             EndedSession,
             InterimSnapshots,
+            KeptFiles,
         ]
     };
 
@@ -289,6 +293,7 @@ impl KeyKind {
             KeyKind::EndedSession => Format::EndedSession,
             KeyKind::HomeSnapshot => Format::HomeSnapshot,
             KeyKind::InterimSnapshots => Format::InterimSnapshots,
+            KeyKind::KeptFiles => Format::KeptFiles,
         }
     }
 
@@ -391,7 +396,8 @@ mod tests {
             [
                 0x10, 0x11, 0x12, 0x13, 0x1e, 0x1f, 0x20, 0x21, 0x22, 0x23, 0x24, 0x25, 0x26, 0x27, 0x28, 0x29, 0x2a,
                 0x2b, 0x2c, 0x2d, 0x2e, 0x2f, 0x30, 0x31, 0x32, 0x33, 0x34, 0x35, 0x40, 0x41, 0x42, 0x43, 0x47, 0x48,
-                0x49, 0x4a, 0x4b, 0x4c, 0x4d, 0x4e, 0x4f, 0x50, 0x58, 0x59, 0x5a, 0x5b, 0x5c, 0x5d, 0x5e, 0x5f, 0x60
+                0x49, 0x4a, 0x4b, 0x4c, 0x4d, 0x4e, 0x4f, 0x50, 0x58, 0x59, 0x5a, 0x5b, 0x5c, 0x5d, 0x5e, 0x5f, 0x60,
+                0x61
             ],
             "byte values are never reused"
         );

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use pando_types::holdings::{Declaration, Holdings};
 use pando_types::interim::InterimSnapshots;
+use pando_types::kept_files::KeptFiles;
 use pando_types::placement::MergeOrigin;
 use pando_types::{FeatureLevel, ProjectId, SessionId, ShardId};
 
@@ -18,8 +19,8 @@ use crate::keys::session::{self, Session};
 use crate::keys::shard::{self, ShardState};
 use crate::keys::slots::{self, Slots};
 use crate::keys::{
-    self, PREFIX_BYTES, after, ended_session, frozen, home_snapshot, interim_snapshots, level, projects, removed,
-    snapshots,
+    self, PREFIX_BYTES, after, ended_session, frozen, home_snapshot, interim_snapshots, kept_files, level, projects,
+    removed, snapshots,
 };
 use crate::kv::{Batch, Record, View};
 use crate::read;
@@ -42,6 +43,7 @@ pub fn merge(view: &impl View, new: ShardId, origin: &MergeOrigin) -> Result<Opt
     merge.projects()?;
     let replies_from = merge.sessions()?;
     merge.replies(&replies_from)?;
+    merge.kept_files()?;
     merge.batch.put(shard::applied_key(new), shard::encode_applied(&origin.mark));
     Ok(Some(merge.batch))
 }
@@ -183,6 +185,18 @@ impl<V: View> Merge<'_, V> {
             all.insert(id, ended);
         }
         Ok(all)
+    }
+
+    fn kept_files(&mut self) -> Result<(), ReadError> {
+        let mut all: BTreeMap<SessionId, KeptFiles> = BTreeMap::new();
+        for (key, value) in self.records(kept_files::prefix)? {
+            let id = session::parse(&key[PREFIX_BYTES..])?;
+            all.entry(id).or_default().merge(kept_files::decode(&value)?);
+        }
+        for (id, files) in all {
+            self.batch.put(kept_files::key(self.new, id), kept_files::encode(&files));
+        }
+        Ok(())
     }
 
     fn replies(&mut self, replies_from: &BTreeMap<SessionId, u64>) -> Result<(), ReadError> {

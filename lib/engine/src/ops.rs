@@ -170,7 +170,8 @@ fn dispatch<V: View>(txn: &mut Txn<'_, V>, op: OpId, command: &Command) -> Resul
         Command::OpenSession | Command::OpenTenantSession { .. } | Command::ReopenSession { .. }
         | Command::JoinSession { .. } | Command::CloseSession { .. } | Command::Declare { .. }
         | Command::SkipSessions { .. } | Command::SweepSessions { .. } | Command::NoteSilence(_)
-        | Command::ExpireSession { .. } | Command::Cancel { .. } => change_sessions(txn, command),
+        | Command::ExpireSession { .. } | Command::KeepFiles { .. }
+        | Command::Cancel { .. } => change_sessions(txn, command),
         Command::Create(create) | Command::CreateNear(create) => create::create(txn, create),
         Command::CreateDelegated(create) => create::create_as(txn, create, create::Identity::Delegated(op.session)),
         Command::Unlink { parent, name, unheld } => unlink::unlink(txn, op.session, *parent, name, *unheld),
@@ -279,6 +280,7 @@ fn change_sessions<V: View>(txn: &mut Txn<'_, V>, command: &Command) -> Result<R
         Command::JoinSession { session } => session::join(txn, *session),
         Command::SweepSessions { sessions, folders } => session::sweep(txn, sessions, *folders),
         Command::NoteSilence(_) => Ok(Reply::Done),
+        Command::KeepFiles { session, files } => session::keep_files(txn, *session, files.as_ref()),
         _ => unreachable!("`dispatch` passes only these"),
     }
 }

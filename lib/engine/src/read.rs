@@ -68,7 +68,9 @@ pub use segments::{
     LiveExtent, SparseSegments, extents_in, extents_in_slot, foreign_object, is_segment_live, segments_in_snapshots,
     sparse_segments,
 };
-pub use silent_clients::{late_removal, may_return, orphan_holder};
+pub use silent_clients::{
+    SilentClient, kept_files, late_removal, may_return, next_inode, orphan_holder, silent_clients,
+};
 pub use slot_links::{needed_links, slot_links, unlinked_slots};
 pub use small_extents::{RUN_EXTENTS_MIN, SmallRuns, small_runs, small_runs_of};
 pub use snapshot_view::SnapshotView;

@@ -432,6 +432,9 @@ pub enum Command {
     /// Tells the next leader for how many milliseconds these sessions have been silent. Replaces
     /// the last such list, and changes no record.
     NoteSilence(Vec<(SessionId, u32)>),
+    /// Records the files that are kept for a session's client, or deletes that record. A session
+    /// that has ended gets no new record. Reply: [`Reply::Done`].
+    KeepFiles { session: SessionId, files: Option<crate::kept_files::KeptFiles> },
 }
 
 /// Whether the attribute of a [`Command::SetXattr`] may or must exist.

@@ -105,6 +105,8 @@ impl FeatureLevel {
     pub const RECLAIMED_LOCKS: FeatureLevel = FeatureLevel(4);
     /// A leader logs how long sessions have been silent, and its successor counts on from there.
     pub const LOGGED_SILENCE: FeatureLevel = FeatureLevel(4);
+    /// A shard records which files the client of an expired session may have open.
+    pub const KEPT_FILES: FeatureLevel = FeatureLevel(4);
     /// A node without its disk or the object store hands its shards to others.
     pub const NODE_FITNESS: FeatureLevel = FeatureLevel(4);
 

@@ -28,6 +28,7 @@ pub mod ids;
 pub mod input;
 pub mod intent;
 pub mod interim;
+pub mod kept_files;
 pub mod level;
 pub mod limits;
 pub mod manifest;

@@ -29,6 +29,7 @@ pub(super) fn is_change(entry: &LogEntry) -> bool {
                 | Thaw { .. }
                 | SweepSessions { .. }
                 | NoteSilence(_)
+                | KeepFiles { .. }
                 | LinkSlots { .. }
                 | OpenSession
                 | OpenTenantSession { .. }

@@ -142,7 +142,7 @@ fn each_inode(command: &mut Command, visit: &mut impl FnMut(&mut InodeId, Option
         | GrantAllowance { .. } | NearQuota(_) | Purge { .. } | Repack(_) | SetAccessKey { .. }
         | SkipSessions { .. } | Declare { .. } | Unlog { .. } | EndGeneration | AmendSnapshots(_) | ExpireSession { .. }
         | Freeze { .. } | Thaw { .. } | SweepSessions { .. } | LinkSlots { .. } | Unfragment { .. }
-        | NoteSilence(_) => {
+        | NoteSilence(_) | KeepFiles { .. } => {
             return Err(FsError::user(Errno::EPERM));
         }
     }

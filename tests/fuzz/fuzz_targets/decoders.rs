@@ -219,6 +219,7 @@ fn value(kind: KeyKind, bytes: &[u8]) {
         KeyKind::InterimSnapshots => drop(keys::interim_snapshots::decode(bytes)),
         KeyKind::Frozen => drop(keys::frozen::decode(bytes)),
         KeyKind::EndedSession => drop(keys::ended_session::EndedSession::decode(bytes)),
+        KeyKind::KeptFiles => drop(keys::kept_files::decode(bytes)),
         KeyKind::Logged => drop(keys::logged::decode(bytes)),
         KeyKind::AccessKey => drop((keys::access_key::parse(bytes), keys::access_key::decode(bytes))),
         KeyKind::Level => round_trip!(bytes, keys::level::decode, |level: &_| keys::level::encode(*level)),

@@ -43,6 +43,7 @@ fn accepts_any_arguments(command: &Command) -> bool {
         Command::OpenSession
             | Command::CloseSession { .. }
             | Command::ExpireSession { .. }
+            | Command::KeepFiles { .. }
             | Command::Reclaim { .. }
             | Command::ForgetSegments { .. }
             | Command::SetSnapshots(_)

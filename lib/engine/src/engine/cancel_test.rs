@@ -17,7 +17,7 @@ type SessionEnd = Option<fn(SessionId) -> Command>;
 
 const CANCELLED: Reply = Reply::Refused(Errno::ECANCELED);
 
-fn envelope(session: SessionId, sequence: u64, command: Command) -> Envelope {
+pub(super) fn envelope(session: SessionId, sequence: u64, command: Command) -> Envelope {
     Envelope { op: OpId { session, sequence }, acked: 0, command }
 }
 
@@ -79,7 +79,7 @@ fn replies_outlast_the_next_session_of_a_mount_but_not_a_close() {
     assert_eq!(world.apply(envelope(second, 1, cancel(file))), Reply::Stale);
 }
 
-fn apply_at(world: &World, shard: u32, envelope: Envelope) -> Reply {
+pub(super) fn apply_at(world: &World, shard: u32, envelope: Envelope) -> Reply {
     let level = FeatureLevel::NEWEST;
     let entry =
         LogEntry { time: Timestamp(world.time), generation: Generation::FIRST, level, commands: vec![envelope] };

@@ -9,6 +9,7 @@ use crate::keys::dentry::Dentry;
 use crate::keys::ended_session::{self, EndedSession};
 use crate::keys::file_lock::FileLocks;
 use crate::keys::inode::{self, Head, Inode};
+use crate::keys::kept_files;
 use crate::keys::op_result::{self, OpResults};
 use crate::keys::orphan::{self, Orphan};
 use crate::keys::segment::{self, Segment};
@@ -209,6 +210,15 @@ impl<V: View> Check<'_, V> {
         EndedSession::decode(value)?;
         let is_open = self.view.get(&session::key(self.shard, id))?.is_some();
         self.expect(!is_open, || format!("session {id} has ended and is open"));
+        Ok(())
+    }
+
+    pub(super) fn kept_files(&mut self, rest: &[u8], value: &[u8]) -> Result<(), EngineError> {
+        let id = session::parse(rest)?;
+        kept_files::decode(value)?;
+        let is_open = self.view.get(&session::key(self.shard, id))?.is_some();
+        let has_ended = self.view.get(&ended_session::key(self.shard, id))?.is_some();
+        self.expect(is_open || has_ended, || format!("files are kept for session {id}, which is unknown"));
         Ok(())
     }
 

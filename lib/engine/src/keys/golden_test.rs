@@ -71,6 +71,7 @@ fn rewrite(kind: KeyKind, level: FeatureLevel, bytes: &[u8]) -> Result<Vec<u8>, 
         KeyKind::InterimSnapshots => interim_snapshots::encode(&interim_snapshots::decode(bytes)?),
         KeyKind::Frozen => frozen::encode(frozen::decode(bytes)?),
         KeyKind::EndedSession => ended_session::EndedSession::decode(bytes)?.encode(),
+        KeyKind::KeptFiles => kept_files::encode(&kept_files::decode(bytes)?),
         KeyKind::Level => level::encode(level::decode(bytes)?),
     })
 }

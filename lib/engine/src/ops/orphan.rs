@@ -7,11 +7,12 @@ use super::{OpError, file_lock};
 use crate::effect::Effect;
 use crate::error::{Corrupt, EngineError};
 use crate::keys::orphan::{self, LateRemoval, Orphan};
+use crate::keys::{PREFIX_BYTES, after, kept_files, session};
 use crate::kv::View;
 use crate::txn::Txn;
 
 /// Handles an inode without names. Returns whether it is held for `holder`.
-/// Without a holder it is removed at once if it has no other records and no other session can have
+/// Without a holder it is removed at once if it has no other records and no other client can have
 /// it open. Otherwise it becomes a free orphan, and the leader asks the clients before it reclaims
 /// it.
 pub(super) fn orphan_or_remove<V: View>(
@@ -23,12 +24,30 @@ pub(super) fn orphan_or_remove<V: View>(
         put(txn, id, holder, None);
         return Ok(true);
     }
-    if is_bare(txn, id)? && !txn.keeps_orphans && !txn.has_several_sessions()? && !guard::has_history(txn, id)? {
+    if is_bare(txn, id)? && !txn.keeps_orphans && !has_other_clients(txn)? && !guard::has_history(txn, id)? {
         file_lock::forget(txn, id)?;
         txn.remove(id)?;
     } else {
         put(txn, id, SessionId::LEADER, None);
         txn.effect(Effect::OrphanFree(id));
+    }
+    Ok(false)
+}
+
+/// Whether the shard has a second client, which may be one whose session has expired.
+fn has_other_clients<V: View>(txn: &mut Txn<'_, V>) -> Result<bool, EngineError> {
+    if txn.has_several_sessions()? {
+        return Ok(true);
+    }
+    if txn.level() < FeatureLevel::KEPT_FILES {
+        return Ok(false);
+    }
+    // At most one of these sessions is open.
+    let prefix = kept_files::prefix(txn.shard());
+    for session in txn.scan(&prefix, &after(&prefix), 2, |key, _| session::parse(&key[PREFIX_BYTES..]))? {
+        if !txn.session_alive(session)? {
+            return Ok(true);
+        }
     }
     Ok(false)
 }

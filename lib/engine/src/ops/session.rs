@@ -3,7 +3,8 @@
 //! Invariant: an ended session never returns, so its kept replies say for good what it has applied.
 
 use pando_types::caller::TenantId;
-use pando_types::holdings::Declaration;
+use pando_types::holdings::{Declaration, Holdings};
+use pando_types::kept_files::KeptFiles;
 use pando_types::limits::STORE_FOLDERS;
 use pando_types::{Errno, FeatureLevel, InodeId, OpId, Reply, SessionId};
 
@@ -11,6 +12,7 @@ use super::OpError;
 use crate::effect::Effect;
 use crate::error::EngineError;
 use crate::keys::ended_session::{self, EndedSession};
+use crate::keys::kept_files;
 use crate::kv::View;
 use crate::txn::Txn;
 
@@ -66,8 +68,35 @@ pub(super) fn declare<V: View>(
     if txn.declare(session, declaration)? { Ok(Reply::Done) } else { Err(Errno::ESTALE.into()) }
 }
 
+/// Records the files that are kept for a session's client, or deletes that record.
+pub(super) fn keep_files<V: View>(
+    txn: &mut Txn<'_, V>,
+    session: SessionId,
+    files: Option<&KeptFiles>,
+) -> Result<Reply, OpError> {
+    let Some(files) = files else {
+        forget_files(txn, session)?;
+        return Ok(Reply::Done);
+    };
+    let key = kept_files::key(txn.shard(), session);
+    // A late command must not undo the release of an ended session's files.
+    if txn.session_alive(session)? || txn.get(&key)?.is_some() {
+        txn.put(key, kept_files::encode(files));
+    }
+    Ok(Reply::Done)
+}
+
+fn forget_files<V: View>(txn: &mut Txn<'_, V>, session: SessionId) -> Result<(), EngineError> {
+    let key = kept_files::key(txn.shard(), session);
+    if txn.level() >= FeatureLevel::KEPT_FILES && txn.get(&key)?.is_some() {
+        txn.delete(key);
+    }
+    Ok(())
+}
+
 /// Ends a session whose client waits for no reply. If it has expired, nothing is kept for it now.
 pub(super) fn close<V: View>(txn: &mut Txn<'_, V>, session: SessionId) -> Result<Reply, OpError> {
+    forget_files(txn, session)?;
     if let Some(expired) = find_ended(txn, session)?.filter(|ended| ended.replies_from.is_some()) {
         txn.delete_replies(session)?;
         txn.put(ended_session::key(txn.shard(), session), EndedSession { replies_from: None, ..expired }.encode());
@@ -89,6 +118,9 @@ fn end<V: View>(txn: &mut Txn<'_, V>, session: SessionId, keeps_replies: bool) -
         ended.replies_from = Some(removed.acked);
     } else {
         txn.delete_replies(session)?;
+    }
+    if removed.holdings() == Holdings::Away {
+        forget_files(txn, session)?;
     }
     if txn.level() >= FeatureLevel::ENDED_SESSIONS {
         txn.put(ended_session::key(txn.shard(), session), ended.encode());
@@ -130,6 +162,7 @@ pub(super) fn sweep<V: View>(txn: &mut Txn<'_, V>, sessions: &[SessionId], folde
             continue;
         }
         txn.delete(key);
+        forget_files(txn, *session)?;
         if ended.replies_from.is_some() {
             txn.delete_replies(*session)?;
         }

@@ -6,7 +6,8 @@
 //! Invariant: a slot has one owner.
 
 use crate::keys::{
-    account, after, detached, ended_session, interim_snapshots, level, op_result, projects, session, snapshots,
+    account, after, detached, ended_session, interim_snapshots, kept_files, level, op_result, projects, session,
+    snapshots,
 };
 use pando_types::{Errno, FeatureLevel, Reply, ShardId, SlotId};
 
@@ -91,6 +92,7 @@ fn copy_sessions<V: View>(txn: &mut Txn<'_, V>, new: ShardId) -> Result<(), Engi
         (session::prefix(own), session::prefix(new)),
         (op_result::shard_prefix(own), op_result::shard_prefix(new)),
         (ended_session::prefix(own), ended_session::prefix(new)),
+        (kept_files::prefix(own), kept_files::prefix(new)),
     ] {
         let records = txn.scan(&from, &after(&from), usize::MAX, |key, value| Ok((key.to_vec(), value.to_vec())))?;
         for (key, value) in records {

@@ -272,6 +272,7 @@ impl Model {
             | Command::Thaw { .. }
             | Command::SweepSessions { .. }
             | Command::NoteSilence(_)
+            | Command::KeepFiles { .. }
             | Command::LinkSlots { .. }
             | Command::CreateSnapshotAtHome { .. }
             | Command::DeleteSnapshotAtHome { .. }

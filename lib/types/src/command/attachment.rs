@@ -34,7 +34,7 @@ impl Command {
             | CommitGuarded(..)
             | Unlog { .. } | Declare { .. } | EndGeneration | DeleteSnapshotAtHome { .. } | AmendSnapshots(_)
             | Freeze { .. } | Thaw { .. } | SweepSessions { .. } | LinkSlots { .. }
-            | ResumeDelegation { .. } | NoteSilence(_)
+            | ResumeDelegation { .. } | NoteSilence(_) | KeepFiles { .. }
             | ExpireSession { .. } | Cancel { .. } | Damage { .. } | AbandonSegments { .. } | LoseSegments { .. }
             | Unfragment { .. } | RecordUses { .. } | IndexUses { .. } => (None, None),
         };

@@ -18,6 +18,7 @@ use crate::file_lock::LockChange;
 use crate::ids::{InodeId, SessionId, SlotId};
 use crate::intent::Want;
 use crate::interim::SnapshotAmendment;
+use crate::kept_files::KeptFiles;
 use crate::level::FeatureLevel;
 use crate::limits::{
     FILE_BYTES_MAX, FILES_PER_CLONE_MAX, INODES_PER_RELEASE_MAX, INODES_PER_RESERVE_MAX, LOCKS_PER_FILE_MAX,
@@ -185,6 +186,7 @@ impl Command {
             LinkSlots { links, .. } => bookkeeping(Leader).plus_numbers(links.len()).since(3),
             Freeze { .. } => bookkeeping(AnyLeader).since(3),
             CloseSession { .. } | ExpireSession { .. } | SweepSessions { .. } | NoteSilence(_) => session_end(self),
+            KeepFiles { files, .. } => keep_files(files.as_ref()).since(4),
             Cancel { home } | ResumeDelegation { directory: home } => bookkeeping(Client).at(*home).since(4),
             Reclaim { inodes } => orphans(Leader, inodes),
             ForgetSegments { .. } | Unlog { .. } | AbandonSegments { .. } | LoseSegments { .. } => segment_list(self),
@@ -231,7 +233,7 @@ impl Command {
             | RecordUses { .. } | IndexUses { .. } | ExpireSession { .. } | Cancel { .. }
             | Damage { .. } | ResumeDelegation { .. } | AbandonSegments { .. } | LoseSegments { .. }
             | Annotate { .. } | SkipSessions { .. } | CommitLogged(..) | Unlog { .. } | Declare { .. }
-            | CommitGuarded(..) | NoteSilence(_)
+            | CommitGuarded(..) | NoteSilence(_) | KeepFiles { .. }
             | EndGeneration | Freeze { .. } | Thaw { .. } | SweepSessions { .. } | LinkSlots { .. }
             | Unfragment { .. } | CreateSnapshotAtHome { .. } | DeleteSnapshotAtHome { .. } | AmendSnapshots(_) => {}
             // Its sender has sorted the names into fragments.
@@ -476,6 +478,11 @@ fn session_end(command: &Command) -> CommandFacts<'_> {
         Command::NoteSilence(silent) => bookkeeping(SentBy::Leader).plus_numbers(2 * silent.len()).since(4),
         _ => unreachable!("the command ends no session"),
     }
+}
+
+fn keep_files<'a>(files: Option<&KeptFiles>) -> CommandFacts<'a> {
+    let ranges = files.map_or(0, |files| files.listed.len());
+    bookkeeping(SentBy::Leader).plus_numbers(2 * ranges)
 }
 
 fn segment_list(command: &Command) -> CommandFacts<'_> {

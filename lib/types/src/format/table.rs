@@ -248,6 +248,9 @@ formats! {
         1, level 3, since (0, 3, 0), ALWAYS, b"\x01\x07\0\0\0\0\0\0\0\x03\0";
         2, level 4, since (0, 4, 0), ALWAYS, b"\x02\x07\0\0\0\0\0\0\0\x03\0\x05\0\0\0\0\0\0\0";
     }
+    KeptFiles "record of kept files" {
+        1, level 4, since (0, 4, 0), ALWAYS, b"\x01\x01\x02\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0";
+    }
     Damage "record of a damaged file" {
         1, level 4, since (0, 4, 0), ALWAYS, b"\x01\x01\0\x02\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\0\0";
     }
