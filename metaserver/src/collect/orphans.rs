@@ -23,12 +23,12 @@ const REPORTS_PAUSE: Duration = Duration::from_millis(10);
 
 /// Removes the given orphans that no client has open. Returns whether another round is needed, as
 /// it is for very large files.
-pub(super) async fn reclaim(leader: &Leader, inodes: Vec<InodeId>, pace: Pace) -> Result<bool, FsError> {
+pub(crate) async fn reclaim(leader: &Leader, inodes: Vec<InodeId>, pace: Pace) -> Result<bool, FsError> {
     let closed = unused(leader, inodes, pace).await?;
     reclaim_closed(leader, &closed, pace).await.map(|removed| removed < closed.len() as u64)
 }
 
-/// Like [`reclaim`], but ignores expired sessions: a dead machine must not make running jobs fail.
+/// Like [`reclaim`], but ignores expired sessions.
 pub(crate) async fn reclaim_for_quota(leader: &Leader, inodes: Vec<InodeId>) -> Result<bool, FsError> {
     let closed = leader.closed_orphans(inodes, Pace::Now).await?;
     reclaim_closed(leader, &closed, Pace::Now).await.map(|removed| removed < closed.len() as u64)

@@ -34,7 +34,7 @@ pub(super) fn home(node: &LocalNode, project: ProjectId) -> Result<ShardId, FsEr
 /// Raises a shard's allowance. Returns what is left of the quota if that is less than the shard
 /// needs, and `None` if the shard should just try again.
 pub(crate) async fn ask(node: &LocalNode, request: AskAllowance) -> Result<Option<Amount>, FsError> {
-    let Shortage { project, most, .. } = request.shortage;
+    let Shortage { project, most, least } = request.shortage;
     let Some(first) = share_out(node, &request).await? else { return Ok(None) };
     if most.fits_in(first.free) {
         return Ok(None);
@@ -44,7 +44,14 @@ pub(crate) async fn ask(node: &LocalNode, request: AskAllowance) -> Result<Optio
         return Ok(None);
     }
     let second = share_out(node, &request).await?;
-    Ok(second.filter(|round| !most.fits_in(round.free) && !lacks_inodes(round)).map(|round| round.free))
+    let Some(RoundResult { free, .. }) = second.filter(|round| !most.fits_in(round.free) && !lacks_inodes(round))
+    else {
+        return Ok(None);
+    };
+    if Box::pin(unused::free_kept_everywhere(node, project, |kept| (least - free).fits_in(kept))).await? {
+        return Ok(None);
+    }
+    Ok(Some(free))
 }
 
 /// Runs a round, unless a concurrent one serves this request too. `None` if there is no quota.

@@ -139,6 +139,11 @@ async fn fits(
                 (true, _) => break,
                 (false, true) if has_reserved => return Ok(false),
                 (false, true) => {
+                    for project in [payer, id] {
+                        if Box::pin(unused::free_kept_everywhere(node, project, |kept| excess.fits_in(kept))).await? {
+                            return Ok(false);
+                        }
+                    }
                     return Err(refused(Errno::EDQUOT, "the directory does not fit into the target's quota"));
                 }
                 (false, false) => {}

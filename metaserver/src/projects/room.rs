@@ -25,6 +25,11 @@ pub(crate) async fn read(node: &LocalNode, epoch: MapEpoch, request: ReadRoom) -
         }
         rooms = rooms_of(node, &limits).await?;
     }
+    if let Some(&(outermost, room)) = rooms.iter().rfind(|(_, room)| *room < wanted)
+        && Box::pin(unused::free_kept_everywhere(node, outermost, |kept| kept.bytes >= wanted - room)).await?
+    {
+        rooms = rooms_of(node, &limits).await?;
+    }
     Ok(QuotaRoom { bytes: rooms.into_iter().map(|(_, room)| room).min() })
 }
 

@@ -1,19 +1,22 @@
 //! Frees what a project pays for without using it, before its quota refuses anything.
 //!
 //! That is removed trees, the files that are deleted and closed, and the inode ids that
-//! delegations hold.
+//! delegations hold. The files that a silent client may have open go last, and only if it helps.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
 use pando_engine::{Kv, read};
-use pando_types::request::FreeUnused;
-use pando_types::{FsError, InodeId, ProjectId};
+use pando_types::project::Amount;
+use pando_types::request::{FreeKept, FreeUnused};
+use pando_types::{FeatureLevel, FsError, InodeId, ProjectId};
 use tokio::time::Instant;
 
 use crate::collect::orphans;
 use crate::leader::Leader;
 use crate::node::LocalNode;
+use crate::tasks::Pace;
 
 /// How long clients may take to answer. A request between nodes times out after twice as long.
 const WAIT_MAX: Duration = Duration::from_secs(1);
@@ -24,6 +27,13 @@ const DELEGATIONS_MAX: usize = 1024;
 /// The removed trees that are looked at, and how often.
 const TREES_PER_SLOT_MAX: usize = 16;
 const PURGE_PAUSE: Duration = Duration::from_millis(20);
+
+/// What a reclaim does with the files that the client of an expired session may have open.
+#[derive(Clone, Copy)]
+enum SilentClients {
+    Spared,
+    Ignored,
+}
 
 /// Returns whether every shard that is up has finished. The next sum finds out whether the project
 /// needs another.
@@ -57,10 +67,77 @@ pub(crate) async fn free(node: &LocalNode, request: FreeUnused) -> Result<bool, 
         let view = leader.replica.kv.view();
         orphans.retain(|orphan| read::project(&view, *orphan).is_ok_and(is_paid));
     }
+    let orphans = leader.without_silent_users(orphans).await?;
     let recalls = join_all(delegations.iter().map(|(directory, holder)| leader.recall_delegation(*directory, *holder)));
     // The next round shows whether ids are still reserved.
-    let (_, is_done) = tokio::join!(tokio::time::timeout_at(deadline, recalls), reclaim(&leader, orphans, deadline));
+    let reclaiming = reclaim(&leader, orphans, SilentClients::Spared, deadline);
+    let (_, is_done) = tokio::join!(tokio::time::timeout_at(deadline, recalls), reclaiming);
     is_done
+}
+
+/// Frees a project's files that are kept for silent clients, if their sum `helps`: a dead machine
+/// must not make running jobs fail. Returns whether any was freed.
+pub(super) async fn free_kept_everywhere(
+    node: &LocalNode,
+    project: ProjectId,
+    helps: impl Fn(Amount) -> bool,
+) -> Result<bool, FsError> {
+    if node.cluster.level.present() < FeatureLevel::KEPT_FILES {
+        return Ok(false);
+    }
+    if !ask_for_kept(node, project, true).await?.is_some_and(helps) {
+        return Ok(false);
+    }
+    Ok(ask_for_kept(node, project, false).await?.is_some())
+}
+
+async fn ask_for_kept(node: &LocalNode, project: ProjectId, is_dry_run: bool) -> Result<Option<Amount>, FsError> {
+    let shards = node.choose_shards(&*node.cluster.map()?).asked.into_keys();
+    let asked = shards.map(|shard| async move {
+        let request = FreeKept { shard, project, is_dry_run };
+        match node.leader(shard) {
+            Ok(_) => free_kept(node, request).await,
+            Err(_) => node.ask_shard(shard, request).await,
+        }
+    });
+    Ok(try_join_all(asked).await?.into_iter().flatten().reduce(|sum, amount| sum + amount))
+}
+
+/// Answers a [`FreeKept`] at the shard's leader.
+pub(crate) async fn free_kept(node: &LocalNode, request: FreeKept) -> Result<Option<Amount>, FsError> {
+    let FreeKept { shard, project, is_dry_run } = request;
+    let leader = node.leader(shard)?;
+    let mut kept = kept_orphans(&leader, project).await?;
+    if !is_dry_run {
+        let inodes = kept.iter().map(|(inode, _)| *inode).collect();
+        let is_done = reclaim(&leader, inodes, SilentClients::Ignored, Instant::now() + WAIT_MAX).await?;
+        let view = leader.replica.kv.view();
+        kept.retain(|(inode, _)| read::project(&view, *inode).is_err());
+        if !kept.is_empty() {
+            let files = kept.len();
+            tracing::warn!(%shard, %project, files, "a full quota has freed files that a silent mount may have open");
+        }
+        if !is_done {
+            return Err(FsError::unavailable("deleted files are still being freed"));
+        }
+    }
+    Ok(kept.into_iter().map(|(_, charge)| charge).reduce(|sum, charge| sum + charge))
+}
+
+/// The orphans of a project that a silent client may have open, each with its charge.
+async fn kept_orphans(leader: &Leader, project: ProjectId) -> Result<Vec<(InodeId, Amount)>, FsError> {
+    let orphans = leader.replica.read(|view| read::free_orphans(view, leader.replica.shard, ORPHANS_MAX)).await?;
+    let others = BTreeSet::from_iter(leader.without_silent_users(orphans.clone()).await?);
+    let table = leader.replica.summary().projects.clone();
+    let view = leader.replica.kv.view();
+    let mut kept = Vec::new();
+    for orphan in orphans.into_iter().filter(|orphan| !others.contains(orphan)) {
+        let is_paid = read::project(&view, orphan).is_ok_and(|inner| table.payers(inner).contains(&project));
+        if is_paid && let Ok(attr) = read::getattr(&view, orphan) {
+            kept.push((orphan, Amount { inodes: 1, bytes: attr.allocated }));
+        }
+    }
+    Ok(kept)
 }
 
 /// Gives the removed trees of a project a moment to be freed, as after the pruning of a checkpoint.
@@ -83,10 +160,18 @@ async fn wait_for_purges(
 }
 
 /// Reclaims orphans until the rest is reported open. A client that is silent may have them open.
-async fn reclaim(leader: &Leader, mut inodes: Vec<InodeId>, deadline: Instant) -> Result<bool, FsError> {
+async fn reclaim(
+    leader: &Leader,
+    mut inodes: Vec<InodeId>,
+    silent: SilentClients,
+    deadline: Instant,
+) -> Result<bool, FsError> {
     leader.open_files.forget_reports(&inodes);
     loop {
-        let is_incomplete = orphans::reclaim_for_quota(leader, inodes.clone()).await?;
+        let is_incomplete = match silent {
+            SilentClients::Spared => orphans::reclaim(leader, inodes.clone(), Pace::Now).await?,
+            SilentClients::Ignored => orphans::reclaim_for_quota(leader, inodes.clone()).await?,
+        };
         {
             let view = leader.replica.kv.view();
             inodes.retain(|inode| !leader.open_files.is_reported_open(*inode) && read::project(&view, *inode).is_ok());

@@ -52,6 +52,7 @@ pub(super) async fn dispatch(node: &LocalNode, caller: &Caller, request: PeerReq
         PeerRequest::AskAllowance(request) => answer(request, |r| escrow::ask(node, r).boxed()).await,
         PeerRequest::ChangeAllowance(request) => answer(request, |r| escrow::change(node, r)).await,
         PeerRequest::FreeUnused(request) => answer(request, |r| unused::free(node, r).boxed()).await,
+        PeerRequest::FreeKept(request) => answer(request, |r| unused::free_kept(node, r).boxed()).await,
         PeerRequest::PrepareMove(request) => answer(request, |r| moves::prepare(node, r).boxed()).await,
         PeerRequest::FinishMove(request) => answer(request, |r| moves::finish(node, r.directory).boxed()).await,
         PeerRequest::ReadInodeProjects(request) => answer(request, |r| tenants::inodes::read_projects(node, r)).await,

@@ -16,8 +16,8 @@ use super::placement::{
     ReadSlotLinks, SplitGoal, TracePast,
 };
 use super::{
-    AskAllowance, ChangeAllowance, FinishMove, FreeUnused, LocateDirectory, PrepareMove, ReadTallies, SettleMoves,
-    StartRetag,
+    AskAllowance, ChangeAllowance, FinishMove, FreeKept, FreeUnused, LocateDirectory, PrepareMove, ReadTallies,
+    SettleMoves, StartRetag,
 };
 use crate::attr::Timestamp;
 use crate::codec::Since;
@@ -86,6 +86,7 @@ request_group! {
         AuditSegments => AuditedSegments,
         AuditExtents => Option<AuditExtents>,
         CheckFitness => bool,
+        FreeKept => Option<Amount>,
     }
 }
 

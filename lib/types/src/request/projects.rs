@@ -96,6 +96,16 @@ pub struct FreeUnused {
     pub reservations: bool,
 }
 
+/// Reclaims the orphans of a project that one shard keeps only for silent clients. The answer is
+/// the quota that this has freed, and `None` if it is nothing.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FreeKept {
+    pub shard: ShardId,
+    pub project: ProjectId,
+    /// Only says how much it would free at most.
+    pub is_dry_run: bool,
+}
+
 /// Asks the leader of shard 0 to allow the rename of a directory into another project. The answer
 /// is `None` if it is allowed, and otherwise the number of inodes counted so far.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
