@@ -35,6 +35,7 @@ mod fragmented;
 pub(crate) mod held_segments;
 mod hot_directories;
 pub(crate) mod intake;
+mod kept_files;
 pub(crate) mod leases;
 mod load;
 mod lock_queue;
@@ -72,7 +73,6 @@ pub(crate) struct Leader {
     pub backup: parking_lot::Mutex<Option<ShardUpload>>,
     pub unconfirmed: copies::UnconfirmedReads,
     leases: Leases,
-    last_polls: silent_clients::LastPolls,
     silence_notes: silence::SilenceNotes,
     delegation_waits: DelegationWaits,
     lock_waits: LockWaits,
@@ -96,7 +96,6 @@ impl Leader {
             backup: parking_lot::Mutex::default(),
             unconfirmed: copies::UnconfirmedReads::default(),
             leases: Leases::default(),
-            last_polls: silent_clients::LastPolls::default(),
             silence_notes: silence::SilenceNotes::default(),
             delegation_waits: DelegationWaits::default(),
             lock_waits: LockWaits::default(),

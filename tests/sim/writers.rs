@@ -27,6 +27,7 @@ mod publishing_races;
 mod races;
 mod ranks;
 mod registers;
+mod removed_files;
 mod repeated_calls;
 mod rows;
 
@@ -57,7 +58,7 @@ fn scenario(name: &str) -> Scenario {
         "late_delivery" | "late_pages" | "late_claim" | "name_conflicts" | "repeated" => outages,
         "rows" => Scenario { faults: Fault::METADATA_OUTAGES.to_vec(), ..outages },
         "pauses" => Scenario { waits: true, forbids_async_close: true, ..outages },
-        "forgotten_rank" | "cut_mappings" | "inherited_mappings" => scenario("pauses"),
+        "forgotten_rank" | "cut_mappings" | "inherited_mappings" | "removed_files" => scenario("pauses"),
         "mappings" => Scenario { rounds: 6, ..scenario("crashed_files") },
         "day" => Scenario { faults: vec![Fault::DayOfSilence], rounds: 1, ..scenario("pauses") },
         "broken_links" => {
@@ -111,6 +112,7 @@ pub async fn run_scenario(name: &str, world: Arc<World>) {
         "first_write" => return cut_off::write_first_in_cuts(&job).await,
         "common_outages" => return common_outages::keep_the_order_of_calls(&job).await,
         "cut_off_files" => return cut_off::keep_files(&job).await,
+        "removed_files" => return removed_files::run(&job).await,
         "lost_locks" => return lost_locks::run(&job).await,
         "repeated" => return repeated_calls::run(&job).await,
         "ordered" => return ordered_calls::run_without_faults(&job).await,
@@ -425,6 +427,11 @@ fn calls_go_on_while_the_disk_of_a_leader_hangs() {
 #[test]
 fn mount_that_was_cut_off_keeps_its_uploads_and_its_unlinked_files() {
     run_seeds("writers/cut_off_files", 3);
+}
+
+#[test]
+fn mount_that_was_cut_off_keeps_the_open_files_that_others_have_removed() {
+    run_seeds("writers/removed_files", 6);
 }
 
 #[test]

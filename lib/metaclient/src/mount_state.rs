@@ -101,6 +101,7 @@ pub enum StateKind {
     HandleOpener = 37,
     MergedDirectory = 38,
     TakenName = 39,
+    LastSessions = 40,
 }
 
 /// The content of the records of one kind.

@@ -110,6 +110,7 @@ impl RecallLoop {
     async fn round(&mut self, connection: &Arc<ClusterConnection>) -> Result<(), FsError> {
         self.listener.keeps = connection.leases.are_enabled() && self.session.has_joined(self.shard);
         self.listener.waits = connection.outage_timeout().is_some();
+        self.listener.previous_session = connection.sessions.previous_of(&self.session);
         self.listener.was_cut_off = self.heard.elapsed() > ELECTION_TIME_MAX;
         self.listener.closes_early = connection.recall_handler.current().is_some_and(|handler| handler.closes_early());
         let sent = BootInstant::now();

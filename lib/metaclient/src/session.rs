@@ -320,10 +320,22 @@ impl Drop for PendingOp {
     }
 }
 
+/// The ids of a mount's last two sessions. Unlike [`SavedSession`], it outlasts their end.
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+struct LastSessions {
+    newest: Option<SessionId>,
+    previous: Option<SessionId>,
+}
+
+impl Saved for LastSessions {
+    const KIND: StateKind = StateKind::LastSessions;
+}
+
 /// Holds the session in use, if there is one.
 #[derive(Default)]
 pub(crate) struct CurrentSession {
     live: RwLock<Option<Arc<ClientSession>>>,
+    last: Mutex<(LastSessions, StateRecord)>,
     /// Held while a session is opened or joins a shard, so that concurrent calls open only one.
     pub(crate) opening: tokio::sync::Mutex<()>,
     is_forbidden: AtomicBool,
@@ -345,7 +357,34 @@ impl CurrentSession {
     }
 
     pub(crate) fn replace(&self, session: Arc<ClientSession>) {
+        {
+            let (last, record) = &mut *self.last.lock();
+            if last.newest != Some(session.id) {
+                *last = LastSessions { newest: Some(session.id), previous: last.newest };
+                session.state.save(record, || *last);
+            }
+        }
         *self.live.write() = Some(session);
+    }
+
+    /// Takes the ids of a predecessor's last sessions.
+    pub(crate) fn inherit_ids(&self, state: &MountState) -> Result<(), FsError> {
+        if let Some(last) = state.inherit()?.pop() {
+            *self.last.lock() = last;
+        }
+        Ok(())
+    }
+
+    /// The session whose open files this one has taken over. A take-over must restore them first.
+    pub(crate) fn previous_of(&self, session: &ClientSession) -> Option<SessionId> {
+        let (last, _) = *self.last.lock();
+        if last.newest == Some(session.id) && !session.state.is_taking_over() { last.previous } else { None }
+    }
+
+    /// Whether a session of this mount has ended, so that shards may still keep files for it.
+    pub(crate) fn has_lost_one(&self) -> bool {
+        let (last, _) = *self.last.lock();
+        last.previous.is_some() || last.newest.is_some() && self.live().is_none()
     }
 }
 

@@ -35,9 +35,12 @@ pub(crate) async fn reclaim_for_quota(leader: &Leader, inodes: Vec<InodeId>) -> 
 }
 
 async fn unused(leader: &Leader, inodes: Vec<InodeId>, pace: Pace) -> Result<Vec<InodeId>, FsError> {
+    let round = leader.open_files.round();
     // In this order, because a session may expire between the two.
     let closed = leader.closed_orphans(inodes, pace).await?;
-    leader.without_silent_users(closed).await
+    let unused = leader.without_silent_users(closed).await?;
+    // Neither has counted a client that has returned between them.
+    Ok(if leader.open_files.round() == round { unused } else { Vec::new() })
 }
 
 /// Removes the tracked orphans that no client has open any more, and looks for further ones.

@@ -48,8 +48,6 @@ struct Client {
     last_active: Option<Instant>,
     /// The session was open before this replica led, and has not been renewed since.
     is_unheard: bool,
-    /// The client is known not to wait through outages.
-    gives_up: bool,
     /// Whether it has had `--async-close`. `None` if only an earlier leader knows.
     closes_early: Option<bool>,
     /// `None` if the client has not polled this replica, or not for a long time.
@@ -91,16 +89,6 @@ impl Clients {
         if let Some(mut client) = self.table.get_mut(&session) {
             (client.release, client.peer) = (Some(caller.release), caller.peer.clone());
         }
-    }
-
-    pub(super) fn set_gives_up(&self, session: SessionId, gives_up: bool) {
-        if let Some(mut client) = self.table.get_mut(&session) {
-            client.gives_up = gives_up;
-        }
-    }
-
-    pub(super) fn gives_up(&self, session: SessionId) -> bool {
-        self.table.get(&session).is_some_and(|client| client.gives_up)
     }
 
     /// A successor without the flag may still have the closed files of its predecessor.
@@ -201,12 +189,10 @@ impl Clients {
         self.with_queue(session, |queue| queue.is_polled(now)).unwrap_or(false)
     }
 
-    /// Selects the sessions that poll for recalls, or may be about to. Sessions that have not
-    /// contacted this replica are selected if `include_unknown` is set.
-    pub(super) fn pollers(&self, mut sessions: Vec<SessionId>, include_unknown: bool) -> Vec<SessionId> {
-        let polls = |queue: &mut RecallQueue| queue.has_polled || queue.is_polled(Instant::now());
-        sessions.retain(|session| self.with_queue(*session, polls).unwrap_or(include_unknown));
-        sessions
+    /// Whether the client polls for recalls, or may be about to. `None` if it has not contacted
+    /// this replica.
+    pub(super) fn is_poller(&self, session: SessionId) -> Option<bool> {
+        self.with_queue(session, |queue| queue.has_polled || queue.is_polled(Instant::now()))
     }
 
     /// Asks the home client of a file to hand back the file's locks.

@@ -10,7 +10,7 @@
 //! lost its session.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use pando_types::caller::TenantId;
 use pando_types::holdings::SlotMask;
@@ -38,6 +38,8 @@ pub(crate) struct OpenFiles {
     reported_open: Mutex<HashSet<InodeId>>,
     /// An orphan has found no room.
     has_overflowed: AtomicBool,
+    /// Counts the calls of [`OpenFiles::ask_again`].
+    round: AtomicU64,
     /// Notified when a report may have been the last that an orphan waits for.
     pub(crate) closed: Notify,
 }
@@ -45,13 +47,15 @@ pub(crate) struct OpenFiles {
 enum Orphan {
     /// It waits for summaries from after this time.
     Noted(Instant),
-    /// These sessions have not reported it closed.
-    Asked(BTreeSet<SessionId>),
+    /// The sessions in `open` have not reported it closed.
+    Asked { open: BTreeSet<SessionId>, round: u64 },
 }
 
 /// What the clients' polls say about their open files.
 #[derive(Default)]
 struct Summaries {
+    /// The [`OpenFiles::round`] from before the sessions were read.
+    round: u64,
     clients: HashSet<SessionId>,
     by_range: HashMap<InodeRange, Vec<SessionId>>,
     /// The clients that have no summary.
@@ -104,6 +108,16 @@ impl OpenFiles {
         }
     }
 
+    /// Voids all reports so far, because a new session may have brought open orphans with it.
+    pub(super) fn ask_again(&self) {
+        self.round.fetch_add(1, Ordering::SeqCst);
+    }
+
+    /// A result of [`Leader::closed_orphans`] holds only while this number stays the same.
+    pub(crate) fn round(&self) -> u64 {
+        self.round.load(Ordering::SeqCst)
+    }
+
     /// Returns the orphans that no client has open, and the time from after which the others need
     /// summaries. Calls `ask` for each report that is missing.
     fn closed(
@@ -117,13 +131,16 @@ impl OpenFiles {
         let mut needed = None;
         let is_closed = |inode: &InodeId| {
             let Some(orphan) = self.track(&mut orphans, *inode, now) else { return false };
+            if matches!(orphan, Orphan::Asked { round, .. } if *round < summaries.round) {
+                *orphan = Orphan::Noted(now);
+            }
             if let Orphan::Noted(time) = *orphan {
                 match summaries.suspects(*inode, time) {
-                    Some(suspects) => *orphan = Orphan::Asked(suspects),
+                    Some(open) => *orphan = Orphan::Asked { open, round: summaries.round },
                     None => needed = needed.max(Some(time)),
                 }
             }
-            let Orphan::Asked(open) = orphan else { return false };
+            let Orphan::Asked { open, .. } = orphan else { return false };
             open.retain(|session| summaries.clients.contains(session));
             open.iter().for_each(|session| ask(*session, *inode));
             open.is_empty()
@@ -139,7 +156,7 @@ impl OpenFiles {
         }
         let mut orphans = self.lock();
         for inode in closed {
-            if let Some(Orphan::Asked(open)) = orphans.get_mut(inode)
+            if let Some(Orphan::Asked { open, .. }) = orphans.get_mut(inode)
                 && open.remove(&session)
                 && open.is_empty()
             {
@@ -212,10 +229,10 @@ impl Leader {
         // A new leader must first learn which clients poll for recalls.
         self.find_old_leases().await?;
         self.wait_for_old_leases(SessionId::LEADER, SlotMask::ALL).await;
-        let sessions = self.client_sessions().await?;
-        let clients = self.clients.pollers(sessions, self.is_new_leader());
+        let round = self.open_files.round();
+        let clients = self.sessions_with_files().await?;
         if clients.iter().all(|session| TenantId::of(*session) == TenantId::DEFAULT) {
-            return Ok(self.closed_among(inodes, &clients, pace));
+            return Ok(self.closed_among(inodes, &clients, round, pace));
         }
         // A tenant's client must neither hear of the orphans of others, nor be able to keep them.
         let mut by_tenant: BTreeMap<TenantId, Vec<InodeId>> = BTreeMap::new();
@@ -224,20 +241,34 @@ impl Leader {
         for (tenant, inodes) in by_tenant {
             let mut clients = clients.clone();
             clients.retain(|session| [TenantId::DEFAULT, tenant].contains(&TenantId::of(*session)));
-            closed.extend(self.closed_among(inodes, &clients, pace));
+            closed.extend(self.closed_among(inodes, &clients, round, pace));
         }
         Ok(closed)
     }
 
     /// The sessions that keep orphans alive only because their clients do not poll.
     pub async fn silent_sessions(&self) -> Result<Vec<SessionId>, FsError> {
-        let mut sessions = self.clients.pollers(self.client_sessions().await?, self.is_new_leader());
+        let mut sessions = self.sessions_with_files().await?;
         sessions.retain(|session| !self.clients.is_polling(*session, Instant::now()));
         Ok(sessions)
     }
 
-    fn closed_among(&self, inodes: Vec<InodeId>, clients: &[SessionId], pace: Pace) -> Vec<InodeId> {
-        let mut summaries = Summaries::default();
+    /// The sessions that may have files open. One that is renewed without polls has none.
+    async fn sessions_with_files(&self) -> Result<Vec<SessionId>, FsError> {
+        let sessions = self.client_sessions().await?;
+        let is_new_leader = self.is_new_leader();
+        let mut users = Vec::new();
+        for session in sessions {
+            // The record shows that the client has polled an earlier leader.
+            if self.clients.is_poller(session).unwrap_or(is_new_leader) || self.kept_files(session)?.is_some() {
+                users.push(session);
+            }
+        }
+        Ok(users)
+    }
+
+    fn closed_among(&self, inodes: Vec<InodeId>, clients: &[SessionId], round: u64, pace: Pace) -> Vec<InodeId> {
+        let mut summaries = Summaries { round, ..Summaries::default() };
         for session in clients {
             let summary = self.clients.with_queue(*session, |queue| queue.summary.clone()).flatten();
             summaries.add(*session, summary.as_ref());
@@ -266,7 +297,7 @@ mod tests {
 
     /// Returns whether the file is closed, and the clients that are asked.
     fn check(files: &OpenFiles, clients: &[(u64, Option<OpenSummary>)]) -> (bool, Vec<u64>) {
-        let mut summaries = Summaries::default();
+        let mut summaries = Summaries { round: files.round(), ..Summaries::default() };
         clients.iter().for_each(|(session, summary)| summaries.add(SessionId(*session), summary.as_ref()));
         let asked = RefCell::new(Vec::new());
         let (closed, _) = files.closed(vec![FILE], &summaries, |session, _| asked.borrow_mut().push(session.0));
@@ -288,6 +319,15 @@ mod tests {
         assert_eq!(check(&files, &[(1, None)]), (true, vec![]));
         files.removed(&[FILE]);
         assert!(files.waiting().is_empty() && !files.is_reported_open(FILE));
+    }
+
+    #[tokio::test]
+    async fn client_that_returns_with_a_new_session_is_asked_too() {
+        let files = OpenFiles::default();
+        assert_eq!(check(&files, &[(1, None), (2, None)]), (false, vec![1, 2]));
+        files.report_closed(SessionId(1), &[FILE]);
+        files.ask_again();
+        assert_eq!(check(&files, &[(1, None), (3, None)]), (false, vec![1, 3]));
     }
 
     #[tokio::test(start_paused = true)]

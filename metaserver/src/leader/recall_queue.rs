@@ -36,6 +36,10 @@ pub(super) struct RecallQueue {
     pub wake: Arc<Notify>,
     /// Notified when the client polls or its session ends.
     pub progress: Arc<Notify>,
+    /// The last listener of this term for which the record of kept files was brought up to date.
+    pub logged: Option<Listener>,
+    /// The ranges of an earlier summary, with its time.
+    pub sample: Option<(Instant, Vec<InodeRange>)>,
     /// `None` if the last poll had none.
     pub summary: Option<OpenSummary>,
     /// Somebody waits for a summary from after this time.
@@ -72,6 +76,8 @@ impl RecallQueue {
             last_poll: now,
             wake: Arc::default(),
             progress: Arc::default(),
+            logged: None,
+            sample: None,
             summary: None,
             summary_wanted: None,
         }

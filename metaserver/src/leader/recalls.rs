@@ -69,7 +69,6 @@ impl Leader {
         summary: Option<OpenSummary>,
     ) -> Poll {
         self.clients.renew(session);
-        self.clients.set_gives_up(session, !listener.waits);
         self.clients.note_closes_early(session, listener.closes_early);
         if listener.was_cut_off {
             self.note_outage();
@@ -98,6 +97,7 @@ impl Leader {
         match self.replica.read(|view| is_open(view, self.replica.shard, session)).await? {
             true => {
                 self.withdraw_silence(session).await?;
+                self.log_poll(session).await;
                 let file_locks = self.clients.take_lock_recalls(session);
                 Ok(Recalled { file_locks, writes: self.take_write_recalls(session), ..recalled })
             }
@@ -120,6 +120,9 @@ impl Clients {
             // messages.
             let is_attached = has_number && queue.term == term && queue.is_polled(now);
             let attachment = if is_attached { listener.attachment } else { self.new_attachment(term) };
+            if queue.term != term {
+                queue.logged = None;
+            }
             queue.listener = Listener { attachment, ..listener };
             (queue.is_attached, queue.term, queue.has_polled, queue.last_poll) = (is_attached, term, true, now);
             let orphans = queue.acknowledge(if is_attached { listener.dropped } else { 0 });
@@ -262,9 +265,8 @@ mod tests {
         );
         let listener = Listener { dropped: answer.number, ..listener };
         assert_eq!(clients.begin_poll(CLIENT, listener, 3, Instant::now()).orphans, [InodeId(7)]);
-        let sessions = vec![CLIENT, SessionId(2)];
-        assert_eq!(clients.pollers(sessions.clone(), false), [CLIENT]);
-        assert_eq!(clients.pollers(sessions.clone(), true), sessions);
+        assert_eq!(clients.is_poller(CLIENT), Some(true));
+        assert_eq!(clients.is_poller(SessionId(2)), None);
     }
 
     #[test]

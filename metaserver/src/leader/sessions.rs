@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::join;
 use pando_engine::keys::session;
 use pando_engine::{ReadError, View, read};
 use pando_rpc::time_scale::session_ttl;
@@ -43,8 +44,6 @@ impl Leader {
         match self.replica.proposer.propose_own(open).await? {
             Reply::Session(session) => {
                 self.clients.add_session(session);
-                // Until its first poll says otherwise.
-                self.clients.set_gives_up(session, true);
                 self.clients.attach_new(session, self.replica.group.term());
                 Ok(session)
             }
@@ -130,8 +129,9 @@ impl Leader {
             if holdings == Some(Holdings::Away) {
                 self.clients.remove_session(session);
             } else {
-                self.keep_last_poll(session);
-                self.expire_session(session).await?;
+                // The first of the two needs the session's last poll. They share a log entry.
+                let (logged, expired) = join(self.log_last_poll(session), self.expire_session(session)).await;
+                expired.and(logged)?;
                 info!(%shard, %session, "ended a silent session");
             }
         }
@@ -141,7 +141,6 @@ impl Leader {
     /// Ends a session whose client is done, or is shut out.
     pub(crate) async fn close_session(&self, session: SessionId) -> Result<Reply, FsError> {
         self.end_write_leases(session);
-        self.last_polls.remove(session);
         self.end_session(session, Command::CloseSession { session }).await
     }
 
@@ -192,7 +191,6 @@ pub(crate) async fn expire(worker: Worker, leader: Arc<Leader>, ttl: Duration) {
 
 /// `reloaded` is when this leader last read the list of sessions.
 async fn close_silent(leader: &Leader, ttl: Duration, reloaded: &mut Option<Instant>) -> Result<(), FsError> {
-    leader.last_polls.remove_old();
     // No client can renew its session in a frozen shard.
     if !leader.is_active() || leader.replica.summary().frozen.is_some() {
         leader.clients.set_sessions(&[], |_| None);

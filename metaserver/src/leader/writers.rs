@@ -473,6 +473,11 @@ impl Leader {
         recalls
     }
 
+    /// The files on which a client has had write leases since its polls last showed them closed.
+    pub(super) fn leased_files(&self, session: SessionId) -> Vec<InodeId> {
+        self.current_writer_table().clients.files_of(session)
+    }
+
     /// Ends the leases of a client that will commit nothing more.
     pub(super) fn end_write_leases(&self, session: SessionId) {
         self.current_writer_table().remove_client(session, Instant::now());

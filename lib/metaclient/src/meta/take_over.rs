@@ -64,6 +64,7 @@ impl Meta {
 
     async fn inherit_session(&self) -> Result<(), FsError> {
         let connection = self.connection();
+        connection.sessions.inherit_ids(&connection.state)?;
         let Some(session) = ClientSession::inherit(&connection.state)? else { return Ok(()) };
         let request = KeepAlive { shard: ShardId(0), session: session.id };
         match connection.call(ROOT_SLOT, request, connection.deadline()).await {
@@ -108,6 +109,9 @@ impl Meta {
                 recall_loop::start(connection, session, shard);
             }
             keep_alive::start(connection, session.clone(), protect_open_files);
+        }
+        if connection.sessions.has_lost_one() {
+            connection.workers.spawn("open-file-protection", protect_open_files(connection.clone()));
         }
         let unfinished = std::mem::take(&mut *connection.unfinished_changes.lock());
         join_all(unfinished.into_iter().map(|change| self.finish_change(change))).await

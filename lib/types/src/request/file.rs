@@ -252,6 +252,9 @@ pub struct Listener {
     /// The client's `close` can return before the file's data is committed.
     #[serde(with = "Since::<4>")]
     pub closes_early: bool,
+    /// The client's last session, whose open files this one has taken over.
+    #[serde(with = "Since::<4>")]
+    pub previous_session: Option<SessionId>,
 }
 
 /// The leases, delegations and file locks that a shard's leader recalls from a client.

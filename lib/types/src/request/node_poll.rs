@@ -50,6 +50,14 @@ impl InodeRange {
         InodeRange(inode.0 >> 8)
     }
 
+    pub fn first(self) -> InodeId {
+        InodeId(self.0 << 8)
+    }
+
+    pub fn last(self) -> InodeId {
+        InodeId(self.0 << 8 | 0xff)
+    }
+
     pub fn inodes(self) -> impl Iterator<Item = InodeId> {
         (0..1 << 8).map(move |low| InodeId(self.0 << 8 | low))
     }

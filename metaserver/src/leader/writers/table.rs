@@ -92,6 +92,10 @@ impl WriterClients {
         client.seen = now;
     }
 
+    pub fn files_of(&self, session: SessionId) -> Vec<InodeId> {
+        self.by_session.get(&session).map_or_default(|client| Vec::from_iter(client.files.iter().copied()))
+    }
+
     pub fn recall(&mut self, session: SessionId, file: InodeId, need: RecallNeed) {
         // A waiting request repeats a recall that has found no room.
         if let Some(client) = self.by_session.get_mut(&session)

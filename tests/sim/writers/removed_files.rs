@@ -1,0 +1,269 @@
+//! Another machine removes the open files of one that is cut off, while the leaders change.
+//!
+//! Oracle: the files work when the machine returns, and are freed once nobody can have them open.
+
+use std::time::Duration;
+
+use pando_client::OpenMode;
+use pando_types::command::{Create, NewNode};
+use pando_types::project::{Limit, ProjectChange, Quota};
+use pando_types::{Errno, InodeId};
+use tokio::time::sleep;
+
+use super::file::{SimFile, WRITE};
+use super::job::{Job, name};
+use super::link::LinkState;
+use super::machine::{Machine, MachineOptions};
+use crate::faults::{repair_all, reshape};
+use crate::projects;
+use crate::world::TIMEOUT;
+
+const UNSTAGED: OpenMode = OpenMode { staged: false, ..WRITE };
+const DATA_BYTES: usize = 600_000;
+/// The time between the open and the cut. Only the leader knows of a file after a short use.
+const SHORT_USE: Duration = Duration::from_secs(5);
+const LONG_USE: Duration = Duration::from_secs(180);
+const BEYOND_A_SESSION: Duration = Duration::from_secs(100);
+const BEYOND_A_SCAN: Duration = Duration::from_secs(70);
+/// Below the time for which a shard keeps all files for a client whose polls it does not know.
+const SHORT_CUT: Duration = Duration::from_secs(300);
+const LONG_CUT: Duration = Duration::from_secs(900);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Leaders {
+    Stay,
+    RestartAfterTheExpiry,
+    RestartBeforeTheExpiry,
+    SplitOrMerge,
+}
+
+pub async fn run(job: &Job) {
+    let early_changes = [Leaders::RestartBeforeTheExpiry, Leaders::SplitOrMerge];
+    machine_returns(job, *job.world.random.pick(&early_changes), LONG_USE, LONG_CUT).await;
+    machine_returns(job, *job.world.random.pick(&early_changes), SHORT_USE, SHORT_CUT).await;
+    let late_changes = [Leaders::Stay, Leaders::RestartAfterTheExpiry];
+    machine_returns(job, *job.world.random.pick(&late_changes), SHORT_USE, LONG_CUT).await;
+    file_is_written_just_before_the_cut(job).await;
+    worker_crashes_as_the_cut_ends(job).await;
+    quota_is_full(job).await;
+    machine_is_lost(job).await;
+    machine_is_lost_with_the_leaders(job).await;
+    client_that_gives_up_is_lost_with_the_leaders(job).await;
+    only_other_client_removes_a_small_file(job).await;
+}
+
+/// A file with a name that the observer can remove.
+struct NamedFile {
+    parent: InodeId,
+    name: String,
+    inode: InodeId,
+}
+
+impl NamedFile {
+    /// It bypasses the delegations, so that all machines know the file.
+    async fn create(job: &Job, parent: InodeId) -> NamedFile {
+        let text = format!("file-{}", job.unique());
+        let create = Create { parent, name: name(&text), node: NewNode::File, mode: 0o644, umask: 0, uid: 0, gid: 0 };
+        let inode = job.machines[1].client().meta().create(create).await.unwrap().inode;
+        NamedFile { parent, name: text, inode }
+    }
+
+    async fn open_and_fill<'a>(&self, machine: &'a Machine) -> SimFile<'a> {
+        let file = SimFile::open(machine, self.inode, UNSTAGED).await.unwrap();
+        file.write(0, &vec![7; DATA_BYTES]).await.unwrap();
+        file.sync().await.unwrap();
+        file
+    }
+
+    async fn remove(&self, job: &Job) {
+        job.observer.client().lookup(self.parent, &name(&self.name)).await.unwrap();
+        job.observer.client().unlink(self.parent, &name(&self.name)).await.unwrap();
+    }
+
+    async fn is_freed(&self, job: &Job) -> bool {
+        let found = job.observer.client().meta().getattr(self.inode).await;
+        found.inspect_err(|error| assert_eq!(error.errno, Errno::ENOENT)).is_err()
+    }
+}
+
+async fn restart_servers(job: &Job) {
+    for node in job.world.nodes() {
+        job.world.crash(node);
+    }
+    repair_all(&job.world).await;
+}
+
+async fn collect(job: &Job) {
+    job.observer.client().meta().collect(TIMEOUT).await.unwrap();
+}
+
+/// The first file is removed before the cut, the second in it, and the third after the session.
+/// The fourth is also open on a machine that closes it only after the cut.
+async fn machine_returns(job: &Job, leaders: Leaders, used: Duration, cut: Duration) {
+    let machine = &job.machines[0];
+    let mut files = Vec::new();
+    let mut descriptors = Vec::new();
+    for parent in &job.directories {
+        let file = NamedFile::create(job, *parent).await;
+        descriptors.push(file.open_and_fill(machine).await);
+        files.push(file);
+    }
+    let bystander = SimFile::open(&job.machines[2], files[3].inode, UNSTAGED).await.unwrap();
+    files[0].remove(job).await;
+    files[3].remove(job).await;
+    sleep(used).await;
+
+    machine.link.set(LinkState::Down);
+    sleep(Duration::from_millis(job.world.random.below(25_000))).await;
+    match leaders {
+        Leaders::RestartBeforeTheExpiry => restart_servers(job).await,
+        Leaders::SplitOrMerge => reshape(&job.world).await,
+        Leaders::Stay | Leaders::RestartAfterTheExpiry => {}
+    }
+    files[1].remove(job).await;
+    sleep(BEYOND_A_SESSION).await;
+    if leaders == Leaders::RestartAfterTheExpiry {
+        restart_servers(job).await;
+    }
+    files[2].remove(job).await;
+    sleep(cut).await;
+    collect(job).await;
+    machine.link.set(LinkState::Up);
+
+    sleep(BEYOND_A_SCAN).await;
+    bystander.close().await.unwrap();
+    sleep(BEYOND_A_SCAN).await;
+    for (file, descriptor) in files.iter().zip(descriptors) {
+        assert!(!file.is_freed(job).await, "{leaders:?}: the open {} is gone", file.name);
+        assert!(descriptor.read(0, DATA_BYTES).await.unwrap() == vec![7; DATA_BYTES]);
+        descriptor.write(0, b"still there").await.unwrap();
+        descriptor.close().await.unwrap();
+    }
+    sleep(BEYOND_A_SCAN).await;
+    for file in files {
+        assert!(file.is_freed(job).await, "{leaders:?}: the closed {} stays", file.name);
+    }
+}
+
+/// No poll has listed the file yet.
+async fn file_is_written_just_before_the_cut(job: &Job) {
+    let machine = &job.machines[0];
+    let file = NamedFile::create(job, job.directories[0]).await;
+    sleep(Duration::from_secs(5)).await;
+    let descriptor = SimFile::open(machine, file.inode, UNSTAGED).await.unwrap();
+    descriptor.write(0, b"unsaved").await.unwrap();
+    machine.link.set(LinkState::Down);
+    file.remove(job).await;
+    sleep(SHORT_CUT).await;
+    machine.link.set(LinkState::Up);
+    descriptor.close().await.unwrap();
+}
+
+/// The successor must tell the shard that the old session needs its files no longer.
+async fn worker_crashes_as_the_cut_ends(job: &Job) {
+    let machine = &job.machines[0];
+    let file = NamedFile::create(job, *job.world.random.pick(&job.directories)).await;
+    let descriptor = file.open_and_fill(machine).await;
+    file.remove(job).await;
+    sleep(SHORT_USE).await;
+    machine.link.set(LinkState::Down);
+    sleep(BEYOND_A_SESSION).await;
+    machine.link.set(LinkState::Up);
+    sleep(Duration::from_millis(job.world.random.below(2) * job.world.random.below(3000))).await;
+    machine.crash(Duration::ZERO).await;
+    sleep(BEYOND_A_SCAN).await;
+    assert!(descriptor.read(0, DATA_BYTES).await.unwrap() == vec![7; DATA_BYTES]);
+    assert!(!file.is_freed(job).await);
+    descriptor.close().await.unwrap();
+    sleep(BEYOND_A_SCAN).await;
+    assert!(file.is_freed(job).await, "the file of the old session stays");
+}
+
+/// The kept file goes only for a write that fits with its space, and not without.
+async fn quota_is_full(job: &Job) {
+    let parent = job.new_directory(&job.observer, job.directories[1]).await.unwrap();
+    job.observer.client().sync_directory(parent).await.unwrap();
+    let bytes = Limit { hard: Some(2 * DATA_BYTES as u64 + 1000), ..Limit::default() };
+    projects::change(&job.world, parent, ProjectChange::Quota(Quota { bytes, ..Quota::default() })).await;
+    let kept = lose_machine(job, parent, Some(Duration::MAX)).await;
+    sleep(BEYOND_A_SESSION).await;
+    let save = async |bytes: usize| {
+        let file = NamedFile::create(job, parent).await;
+        let descriptor = SimFile::open(&job.observer, file.inode, UNSTAGED).await.unwrap();
+        let written = descriptor.write(0, &vec![7; bytes]).await;
+        let saved = written.and(descriptor.close().await);
+        file.remove(job).await;
+        saved.map_err(|error| error.errno)
+    };
+    for _ in 0..2 {
+        assert_eq!(save(DATA_BYTES).await, Ok(()));
+    }
+    assert_eq!(save(3 * DATA_BYTES).await, Err(Errno::EDQUOT));
+    assert!(!kept.is_freed(job).await, "a file is freed although that was of no use");
+    assert_eq!(save(2 * DATA_BYTES).await, Ok(()));
+    assert!(kept.is_freed(job).await);
+}
+
+/// A shard with one client deletes such a file together with its name.
+async fn only_other_client_removes_a_small_file(job: &Job) {
+    let machine = &job.machines[0];
+    let file = NamedFile::create(job, job.directories[0]).await;
+    job.observer.client().lookup(file.parent, &name(&file.name)).await.unwrap();
+    for other in &job.machines[1..] {
+        other.client().close().await.unwrap();
+    }
+    job.observer.client().meta().forget_silent_clients().await.unwrap();
+    let descriptor = SimFile::open(machine, file.inode, UNSTAGED).await.unwrap();
+    sleep(SHORT_USE).await;
+    machine.link.set(LinkState::Down);
+    sleep(BEYOND_A_SESSION).await;
+    file.remove(job).await;
+    sleep(BEYOND_A_SCAN).await;
+    assert!(!file.is_freed(job).await);
+    machine.link.set(LinkState::Up);
+    descriptor.write(0, b"still there").await.unwrap();
+    descriptor.close().await.unwrap();
+}
+
+/// Opens a file on a new machine that never returns, and removes the file.
+async fn lose_machine(job: &Job, parent: InodeId, outage_timeout: Option<Duration>) -> NamedFile {
+    let options = MachineOptions { outage_timeout, ..MachineOptions::default() };
+    let machine = Machine::boot(&job.world, &format!("lost-{}", job.unique()), options).await;
+    let file = NamedFile::create(job, parent).await;
+    file.open_and_fill(&machine).await;
+    file.remove(job).await;
+    sleep(SHORT_USE).await;
+    machine.link.set(LinkState::Down);
+    machine.set_frozen(true);
+    file
+}
+
+async fn machine_is_lost(job: &Job) {
+    let open = lose_machine(job, job.directories[0], Some(Duration::MAX)).await;
+    sleep(BEYOND_A_SESSION).await;
+    let neighbour = NamedFile::create(job, open.parent).await;
+    neighbour.open_and_fill(&job.observer).await.close().await.unwrap();
+    neighbour.remove(job).await;
+    sleep(BEYOND_A_SCAN).await;
+    assert!(neighbour.is_freed(job).await, "a file is kept for a machine that cannot know it");
+    assert!(!open.is_freed(job).await);
+    job.observer.client().meta().forget_silent_clients().await.unwrap();
+    collect(job).await;
+    assert!(open.is_freed(job).await);
+}
+
+async fn machine_is_lost_with_the_leaders(job: &Job) {
+    let open = lose_machine(job, job.directories[0], Some(Duration::MAX)).await;
+    restart_servers(job).await;
+    sleep(SHORT_CUT).await;
+    assert!(!open.is_freed(job).await);
+    sleep(LONG_CUT - SHORT_CUT).await;
+    assert!(open.is_freed(job).await, "one lost machine stops the collection for too long");
+}
+
+async fn client_that_gives_up_is_lost_with_the_leaders(job: &Job) {
+    let open = lose_machine(job, job.directories[0], None).await;
+    restart_servers(job).await;
+    sleep(BEYOND_A_SESSION).await;
+    assert!(open.is_freed(job).await);
+}
