@@ -14,7 +14,7 @@ use pando_types::limits::OPEN_RANGES_MAX;
 use pando_types::request::{InodeRange, Listener};
 use pando_types::{Command, FeatureLevel, FsError, InodeId, RangeSet, SessionId};
 use tokio::time::Instant;
-use tracing::{debug, info};
+use tracing::{debug, warn};
 
 use super::Leader;
 use super::clients::POLL_TTL;
@@ -102,7 +102,7 @@ impl Leader {
         let poll = self.last_poll(session);
         if poll.as_ref().is_none_or(|poll| poll.is_outdated) {
             let shard = self.replica.shard;
-            info!(%shard, %session, "all removed files stay for a while, because a silent mount may have any open");
+            warn!(%shard, %session, "all removed files stay for a while, because a silent mount may have any open");
         }
         let Some(poll) = poll else { return Ok(()) };
         let mut inodes = self.existing_inodes(&poll.ranges)?;
