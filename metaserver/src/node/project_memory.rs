@@ -36,6 +36,8 @@ pub(crate) struct RoundResult {
     pub began: Instant,
     pub ended: Instant,
     pub free: Amount,
+    /// The usage beyond the limit.
+    pub excess: Amount,
     /// Inode ids that delegations hold. They are not free.
     pub reserved: u64,
     pub granted: BTreeMap<ShardId, Amount>,

@@ -44,14 +44,12 @@ pub(crate) async fn ask(node: &LocalNode, request: AskAllowance) -> Result<Optio
         return Ok(None);
     }
     let second = share_out(node, &request).await?;
-    let Some(RoundResult { free, .. }) = second.filter(|round| !most.fits_in(round.free) && !lacks_inodes(round))
-    else {
-        return Ok(None);
-    };
-    if Box::pin(unused::free_kept_everywhere(node, project, |kept| (least - free).fits_in(kept))).await? {
+    let Some(round) = second.filter(|round| !most.fits_in(round.free) && !lacks_inodes(round)) else { return Ok(None) };
+    let lacking = unused::lacking(least, (least + round.excess) - round.free);
+    if Box::pin(unused::free_kept_if_enough(node, &[(project, lacking)])).await? {
         return Ok(None);
     }
-    Ok(Some(free))
+    Ok(Some(round.free))
 }
 
 /// Runs a round, unless a concurrent one serves this request too. `None` if there is no quota.
@@ -169,7 +167,8 @@ pub(super) async fn run_round(node: &LocalNode, request: &AskAllowance) -> Resul
     // A lost grant costs only another round.
     join_all(useful.map(|(shard, amount)| change(*shard, Some(*amount)))).await;
     let reserved = sum.reserved.max(0).unsigned_abs();
-    Ok(Some(RoundResult { began, ended: Instant::now(), free, reserved, granted }))
+    let excess = sum.charged() - limit;
+    Ok(Some(RoundResult { began, ended: Instant::now(), free, excess, reserved, granted }))
 }
 
 /// The asker gets what it needs and half of the rest. The other half is divided evenly.

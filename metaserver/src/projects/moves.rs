@@ -139,8 +139,9 @@ async fn fits(
                 (true, _) => break,
                 (false, true) if has_reserved => return Ok(false),
                 (false, true) => {
+                    let lacking = unused::lacking(tree.charged(), total - limit);
                     for project in [payer, id] {
-                        if Box::pin(unused::free_kept_everywhere(node, project, |kept| excess.fits_in(kept))).await? {
+                        if Box::pin(unused::free_kept_if_enough(node, &[(project, lacking)])).await? {
                             return Ok(false);
                         }
                     }

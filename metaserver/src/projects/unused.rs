@@ -75,20 +75,26 @@ pub(crate) async fn free(node: &LocalNode, request: FreeUnused) -> Result<bool, 
     is_done
 }
 
-/// Frees a project's files that are kept for silent clients, if their sum `helps`: a dead machine
-/// must not make running jobs fail. Returns whether any was freed.
-pub(super) async fn free_kept_everywhere(
-    node: &LocalNode,
-    project: ProjectId,
-    helps: impl Fn(Amount) -> bool,
-) -> Result<bool, FsError> {
+/// What must be freed for a growth that would leave a quota `excess` above its limits. A limit that
+/// is exceeded stops only a growth that adds to it.
+pub(super) fn lacking(growth: Amount, excess: Amount) -> Amount {
+    growth.zip(excess, |growth, excess| if growth == 0 { 0 } else { excess })
+}
+
+/// Frees the files that are kept for silent clients, if that gives each of these nested projects
+/// what it lacks: a dead machine must not make running jobs fail. The outermost project comes last.
+/// Returns whether any file was freed.
+pub(super) async fn free_kept_if_enough(node: &LocalNode, lacking: &[(ProjectId, Amount)]) -> Result<bool, FsError> {
+    let Some((outermost, _)) = lacking.last() else { return Ok(false) };
     if node.cluster.level.present() < FeatureLevel::KEPT_FILES {
         return Ok(false);
     }
-    if !ask_for_kept(node, project, true).await?.is_some_and(helps) {
-        return Ok(false);
+    for (project, amount) in lacking {
+        if !ask_for_kept(node, *project, true).await?.is_some_and(|kept| amount.fits_in(kept)) {
+            return Ok(false);
+        }
     }
-    Ok(ask_for_kept(node, project, false).await?.is_some())
+    Ok(ask_for_kept(node, *outermost, false).await?.is_some())
 }
 
 async fn ask_for_kept(node: &LocalNode, project: ProjectId, is_dry_run: bool) -> Result<Option<Amount>, FsError> {
@@ -108,9 +114,13 @@ pub(crate) async fn free_kept(node: &LocalNode, request: FreeKept) -> Result<Opt
     let FreeKept { shard, project, is_dry_run } = request;
     let leader = node.leader(shard)?;
     let mut kept = kept_orphans(&leader, project).await?;
-    if !is_dry_run {
-        let inodes = kept.iter().map(|(inode, _)| *inode).collect();
-        let is_done = reclaim(&leader, inodes, SilentClients::Ignored, Instant::now() + WAIT_MAX).await?;
+    let inodes = kept.iter().map(|(inode, _)| *inode).collect();
+    let deadline = Instant::now() + WAIT_MAX;
+    if is_dry_run {
+        let closed = closed_by_running_clients(&leader, inodes, deadline).await?;
+        kept.retain(|(inode, _)| closed.contains(inode));
+    } else {
+        let is_done = reclaim(&leader, inodes, SilentClients::Ignored, deadline).await?;
         let view = leader.replica.kv.view();
         kept.retain(|(inode, _)| read::project(&view, *inode).is_err());
         if !kept.is_empty() {
@@ -138,6 +148,24 @@ async fn kept_orphans(leader: &Leader, project: ProjectId) -> Result<Vec<(InodeI
         }
     }
     Ok(kept)
+}
+
+/// Those of the orphans that no client with a session has open, as far as they say so in time.
+async fn closed_by_running_clients(
+    leader: &Leader,
+    mut inodes: Vec<InodeId>,
+    deadline: Instant,
+) -> Result<BTreeSet<InodeId>, FsError> {
+    leader.open_files.forget_reports(&inodes);
+    let mut closed = BTreeSet::new();
+    loop {
+        closed.extend(leader.closed_orphans(inodes.clone(), Pace::Now).await?);
+        inodes.retain(|inode| !closed.contains(inode) && !leader.open_files.is_reported_open(*inode));
+        if inodes.is_empty() || Instant::now() >= deadline {
+            return Ok(closed);
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
 }
 
 /// Gives the removed trees of a project a moment to be freed, as after the pruning of a checkpoint.

@@ -179,28 +179,51 @@ async fn worker_crashes_as_the_cut_ends(job: &Job) {
     assert!(file.is_freed(job).await, "the file of the old session stays");
 }
 
+async fn set_quota(job: &Job, directory: InodeId, bytes: usize) {
+    let bytes = Limit { hard: Some(bytes as u64), ..Limit::default() };
+    projects::change(&job.world, directory, ProjectChange::Quota(Quota { bytes, ..Quota::default() })).await;
+    sleep(SHORT_USE).await;
+}
+
+async fn directory_with_quota(job: &Job, parent: InodeId, bytes: usize) -> InodeId {
+    let directory = job.new_directory(&job.observer, parent).await.unwrap();
+    job.observer.client().sync_directory(directory).await.unwrap();
+    set_quota(job, directory, bytes).await;
+    directory
+}
+
+async fn save_and_remove(job: &Job, parent: InodeId, bytes: usize) -> Result<(), Errno> {
+    let file = NamedFile::create(job, parent).await;
+    let descriptor = SimFile::open(&job.observer, file.inode, UNSTAGED).await.unwrap();
+    let written = descriptor.write(0, &vec![7; bytes]).await;
+    let saved = written.and(descriptor.close().await);
+    file.remove(job).await;
+    saved.map_err(|error| error.errno)
+}
+
 /// The kept file goes only for a write that fits with its space, and not without.
 async fn quota_is_full(job: &Job) {
-    let parent = job.new_directory(&job.observer, job.directories[1]).await.unwrap();
-    job.observer.client().sync_directory(parent).await.unwrap();
-    let bytes = Limit { hard: Some(2 * DATA_BYTES as u64 + 1000), ..Limit::default() };
-    projects::change(&job.world, parent, ProjectChange::Quota(Quota { bytes, ..Quota::default() })).await;
+    const LIMIT_BYTES: usize = 2 * DATA_BYTES + 1000;
+    let parent = directory_with_quota(job, job.directories[1], LIMIT_BYTES).await;
+    let neighbour = NamedFile::create(job, parent).await;
+    let bystander = neighbour.open_and_fill(&job.machines[2]).await;
     let kept = lose_machine(job, parent, Some(Duration::MAX)).await;
     sleep(BEYOND_A_SESSION).await;
-    let save = async |bytes: usize| {
-        let file = NamedFile::create(job, parent).await;
-        let descriptor = SimFile::open(&job.observer, file.inode, UNSTAGED).await.unwrap();
-        let written = descriptor.write(0, &vec![7; bytes]).await;
-        let saved = written.and(descriptor.close().await);
-        file.remove(job).await;
-        saved.map_err(|error| error.errno)
+    let fails_and_spares = async |directory, bytes, case: &str| {
+        assert_eq!(save_and_remove(job, directory, bytes).await, Err(Errno::EDQUOT), "{case}");
+        assert!(!kept.is_freed(job).await, "a file is freed to no use: {case}");
     };
-    for _ in 0..2 {
-        assert_eq!(save(DATA_BYTES).await, Ok(()));
-    }
-    assert_eq!(save(3 * DATA_BYTES).await, Err(Errno::EDQUOT));
-    assert!(!kept.is_freed(job).await, "a file is freed although that was of no use");
-    assert_eq!(save(2 * DATA_BYTES).await, Ok(()));
+    set_quota(job, parent, DATA_BYTES / 2).await;
+    fails_and_spares(parent, 100, "the quota is exceeded without it").await;
+    set_quota(job, parent, LIMIT_BYTES).await;
+    neighbour.remove(job).await;
+    fails_and_spares(parent, 2 * DATA_BYTES, "a running machine has its neighbour open").await;
+    bystander.close().await.unwrap();
+    sleep(SHORT_USE).await;
+    let inner = directory_with_quota(job, parent, 1000).await;
+    fails_and_spares(inner, 2 * DATA_BYTES, "an inner quota is too small").await;
+    fails_and_spares(parent, 3 * DATA_BYTES, "the write is larger than the quota").await;
+    assert_eq!(save_and_remove(job, parent, 2 * DATA_BYTES).await, Ok(()));
     assert!(kept.is_freed(job).await);
 }
 
