@@ -124,8 +124,10 @@ fn without_a_majority_server_and_mount_are_healthy_but_not_ready() {
 #[test]
 fn slow_operation_lines_of_mount_and_server_name_the_wait_and_the_same_op() {
     let pando = up(&["--slow-operation", "1us"]);
-    fs::write(pando.path("f"), vec![7; UPLOADED_BYTES]).unwrap();
     // On a busy machine an answer can be there before its caller waits for it.
+    for number in 0..3 {
+        fs::write(pando.path(format!("f{number}")), vec![7; UPLOADED_BYTES]).unwrap();
+    }
     for number in 0..8 {
         std::thread::sleep(Duration::from_millis(50));
         fs::create_dir(pando.path(format!("d{number}"))).unwrap();
