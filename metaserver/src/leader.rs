@@ -46,7 +46,7 @@ mod recall_queue;
 mod recalls;
 pub(crate) mod sessions;
 mod silence;
-mod silent_clients;
+pub(crate) mod silent_clients;
 mod snapshot_reads;
 pub(crate) mod stalled;
 pub(crate) mod sweep;

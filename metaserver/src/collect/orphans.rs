@@ -8,6 +8,7 @@ use pando_types::{Command, FsError, InodeId, Reply};
 use tokio::time::Instant;
 
 use crate::leader::Leader;
+use crate::leader::silent_clients::SparedOrphans;
 use crate::tasks::Pace;
 
 /// The most orphans that one scan returns. Each takes 8 bytes.
@@ -24,7 +25,7 @@ const REPORTS_PAUSE: Duration = Duration::from_millis(10);
 /// Removes the given orphans that no client has open. Returns whether another round is needed, as
 /// it is for very large files.
 pub(crate) async fn reclaim(leader: &Leader, inodes: Vec<InodeId>, pace: Pace) -> Result<bool, FsError> {
-    let closed = unused(leader, inodes, pace).await?;
+    let closed = unused(leader, inodes, SparedOrphans::All, pace).await?;
     reclaim_closed(leader, &closed, pace).await.map(|removed| removed < closed.len() as u64)
 }
 
@@ -34,18 +35,23 @@ pub(crate) async fn reclaim_for_quota(leader: &Leader, inodes: Vec<InodeId>) -> 
     reclaim_closed(leader, &closed, Pace::Now).await.map(|removed| removed < closed.len() as u64)
 }
 
-async fn unused(leader: &Leader, inodes: Vec<InodeId>, pace: Pace) -> Result<Vec<InodeId>, FsError> {
+async fn unused(
+    leader: &Leader,
+    inodes: Vec<InodeId>,
+    spared: SparedOrphans,
+    pace: Pace,
+) -> Result<Vec<InodeId>, FsError> {
     let round = leader.open_files.round();
     // In this order, because a session may expire between the two.
     let closed = leader.closed_orphans(inodes, pace).await?;
-    let unused = leader.without_silent_users(closed).await?;
+    let unused = leader.without_silent_users(closed, spared).await?;
     // Neither has counted a client that has returned between them.
     Ok(if leader.open_files.round() == round { unused } else { Vec::new() })
 }
 
 /// Removes the tracked orphans that no client has open any more, and looks for further ones.
 pub(super) async fn reclaim_waiting(leader: &Leader) -> Result<(), FsError> {
-    let closed = unused(leader, leader.open_files.waiting(), Pace::Background).await?;
+    let closed = unused(leader, leader.open_files.waiting(), SparedOrphans::All, Pace::Background).await?;
     let removed = reclaim_closed(leader, &closed, Pace::Background).await?;
     let has_large_files = removed < closed.len() as u64;
     if leader.open_files.take_overflow() || has_large_files || closed.len() >= LARGE_ROUND_MIN {
@@ -58,11 +64,13 @@ pub(super) async fn reclaim_waiting(leader: &Leader) -> Result<(), FsError> {
 pub(super) async fn collect_all(leader: &Leader, pace: Pace) -> Result<u64, FsError> {
     let mut removed = 0;
     let deadline = Instant::now() + REPORTS_WAIT_MAX;
+    // One dead machine must not keep `pando gc` from freeing anything.
+    let spared = if pace == Pace::Now { SparedOrphans::Listed } else { SparedOrphans::All };
     loop {
         let free = leader.replica.read(|view| read::free_orphans(view, leader.replica.shard, ORPHANS_PER_SCAN)).await?;
-        let free = leader.without_silent_users(free).await?;
+        let free = leader.without_silent_users(free, spared).await?;
         let has_orphans = !free.is_empty();
-        let closed = unused(leader, free, pace).await?;
+        let closed = unused(leader, free, spared, pace).await?;
         if closed.is_empty() {
             if pace == Pace::Background
                 || !has_orphans

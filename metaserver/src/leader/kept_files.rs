@@ -33,6 +33,7 @@ enum PollNews {
     Listener(Listener),
     /// The ranges of two samples in a row.
     LastingRanges(Vec<InodeRange>),
+    OpenOrphans(Vec<InodeId>),
 }
 
 /// What a client's last poll has said.
@@ -53,6 +54,7 @@ impl Leader {
             match news {
                 PollNews::Listener(listener) => self.log_listener(session, listener).await,
                 PollNews::LastingRanges(ranges) => self.log_lasting_ranges(session, &ranges).await,
+                PollNews::OpenOrphans(orphans) => self.log_open_orphans(session, &orphans).await,
             }
         });
         let logged = tokio::time::timeout(LOG_TIME_MAX, logging).await;
@@ -82,6 +84,19 @@ impl Leader {
     async fn log_lasting_ranges(&self, session: SessionId, ranges: &[InodeRange]) -> Result<(), FsError> {
         let files = listing(&self.existing_inodes(ranges)?, true);
         if self.kept_files(session)?.is_some_and(|logged| logged != files) {
+            self.propose_kept_files(session, Some(files)).await?;
+        }
+        Ok(())
+    }
+
+    async fn log_open_orphans(&self, session: SessionId, orphans: &[InodeId]) -> Result<(), FsError> {
+        let Some(logged) = self.kept_files(session)? else { return Ok(()) };
+        let mut inodes = RangeSet::from_iter(logged.listed.iter().map(|(start, end)| (start.0, end.0)));
+        for orphan in orphans {
+            inodes.insert(orphan.0, orphan.0.saturating_add(1));
+        }
+        let files = listing(&inodes, true);
+        if files != logged {
             self.propose_kept_files(session, Some(files)).await?;
         }
         Ok(())
@@ -162,7 +177,13 @@ fn take_news(queue: &mut RecallQueue) -> Option<PollNews> {
         return Some(PollNews::Listener(queue.listener));
     }
     let is_due = queue.sample.as_ref().is_none_or(|(taken, _)| taken.elapsed() >= session_ttl() * SAMPLE_TTLS);
-    if !waits || !is_due {
+    if !waits {
+        return None;
+    }
+    if !queue.open_orphans.is_empty() {
+        return Some(PollNews::OpenOrphans(std::mem::take(&mut queue.open_orphans)));
+    }
+    if !is_due {
         return None;
     }
     let ranges = &queue.summary.as_ref()?.ranges;
@@ -189,7 +210,7 @@ mod tests {
         queue.set_summary(Some(OpenSummary { ranges: ranges(open), after: None }));
         match take_news(queue)? {
             PollNews::LastingRanges(ranges) => Some(ranges),
-            PollNews::Listener(_) => panic!("the listener is logged"),
+            PollNews::Listener(_) | PollNews::OpenOrphans(_) => panic!("only the ranges are new"),
         }
     }
 

@@ -38,6 +38,8 @@ pub(super) struct RecallQueue {
     pub progress: Arc<Notify>,
     /// The last listener of this term for which the record of kept files was brought up to date.
     pub logged: Option<Listener>,
+    /// The orphans that the last poll has reported open, until they are logged.
+    pub open_orphans: Vec<InodeId>,
     /// The ranges of an earlier summary, with its time.
     pub sample: Option<(Instant, Vec<InodeRange>)>,
     /// `None` if the last poll had none.
@@ -77,6 +79,7 @@ impl RecallQueue {
             wake: Arc::default(),
             progress: Arc::default(),
             logged: None,
+            open_orphans: Vec::new(),
             sample: None,
             summary: None,
             summary_wanted: None,

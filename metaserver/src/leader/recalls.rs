@@ -80,7 +80,11 @@ impl Leader {
         let closed: Vec<InodeId> = poll.orphans.iter().copied().filter(|file| !open.contains(file)).collect();
         self.open_files.report_closed(session, &closed);
         self.open_files.report_open(&open);
-        if self.clients.with_queue(session, |queue| queue.set_summary(summary)) == Some(true) {
+        let note_files = |queue: &mut RecallQueue| {
+            queue.open_orphans = poll.orphans.iter().copied().filter(|file| open.contains(file)).collect();
+            queue.set_summary(summary)
+        };
+        if self.clients.with_queue(session, note_files) == Some(true) {
             self.open_files.closed.notify_one();
         }
         poll

@@ -24,6 +24,14 @@ const UNLISTED_TTLS: u32 = 20;
 /// They share their log entries.
 const CLOSES_PARALLEL_MAX: usize = 256;
 
+/// Which orphans a collection leaves to silent clients.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SparedOrphans {
+    All,
+    /// Not those that stay only because a client's open files are unknown.
+    Listed,
+}
+
 /// What the silent clients of one tenant may have open.
 #[derive(Default)]
 struct SilentUsers {
@@ -61,20 +69,30 @@ impl SilentUsers {
 
 impl Leader {
     /// Leaves out the orphans that a silent client may have open. A later scan finds them again.
-    pub(crate) async fn without_silent_users(&self, mut orphans: Vec<InodeId>) -> Result<Vec<InodeId>, FsError> {
+    pub(crate) async fn without_silent_users(
+        &self,
+        mut orphans: Vec<InodeId>,
+        spared: SparedOrphans,
+    ) -> Result<Vec<InodeId>, FsError> {
         if orphans.is_empty() {
             return Ok(orphans);
         }
-        let kept = self.replica.read(|view| self.kept_orphans(view, &orphans)).await?;
+        let kept = self.replica.read(|view| self.kept_orphans(view, &orphans, spared)).await?;
         let kept = Vec::from_iter(orphans.extract_if(.., |orphan| kept.contains(orphan)));
         self.open_files.removed(&kept);
         Ok(orphans)
     }
 
-    fn kept_orphans(&self, view: &impl View, orphans: &[InodeId]) -> Result<BTreeSet<InodeId>, ReadError> {
+    fn kept_orphans(
+        &self,
+        view: &impl View,
+        orphans: &[InodeId],
+        spared: SparedOrphans,
+    ) -> Result<BTreeSet<InodeId>, ReadError> {
         let now = self.replica.clock.now();
         let mut by_tenant: BTreeMap<TenantId, SilentUsers> = BTreeMap::new();
-        for client in read::silent_clients(view, self.replica.shard, now)? {
+        for mut client in read::silent_clients(view, self.replica.shard, now)? {
+            client.files.has_unlisted &= spared == SparedOrphans::All;
             by_tenant.entry(TenantId::of(client.session)).or_default().add(client, now);
         }
         let unconfined = by_tenant.remove(&TenantId::DEFAULT);

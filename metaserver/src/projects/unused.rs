@@ -15,6 +15,7 @@ use tokio::time::Instant;
 
 use crate::collect::orphans;
 use crate::leader::Leader;
+use crate::leader::silent_clients::SparedOrphans;
 use crate::node::LocalNode;
 use crate::tasks::Pace;
 
@@ -67,7 +68,7 @@ pub(crate) async fn free(node: &LocalNode, request: FreeUnused) -> Result<bool, 
         let view = leader.replica.kv.view();
         orphans.retain(|orphan| read::project(&view, *orphan).is_ok_and(is_paid));
     }
-    let orphans = leader.without_silent_users(orphans).await?;
+    let orphans = leader.without_silent_users(orphans, SparedOrphans::All).await?;
     let recalls = join_all(delegations.iter().map(|(directory, holder)| leader.recall_delegation(*directory, *holder)));
     // The next round shows whether ids are still reserved.
     let reclaiming = reclaim(&leader, orphans, SilentClients::Spared, deadline);
@@ -137,7 +138,7 @@ pub(crate) async fn free_kept(node: &LocalNode, request: FreeKept) -> Result<Opt
 /// The orphans of a project that a silent client may have open, each with its charge.
 async fn kept_orphans(leader: &Leader, project: ProjectId) -> Result<Vec<(InodeId, Amount)>, FsError> {
     let orphans = leader.replica.read(|view| read::free_orphans(view, leader.replica.shard, ORPHANS_MAX)).await?;
-    let others = BTreeSet::from_iter(leader.without_silent_users(orphans.clone()).await?);
+    let others = BTreeSet::from_iter(leader.without_silent_users(orphans.clone(), SparedOrphans::All).await?);
     let table = leader.replica.summary().projects.clone();
     let view = leader.replica.kv.view();
     let mut kept = Vec::new();

@@ -127,7 +127,10 @@ async fn machine_returns(job: &Job, leaders: Leaders, used: Duration, cut: Durat
     }
     files[2].remove(job).await;
     sleep(cut).await;
-    collect(job).await;
+    // Only the background collection spares the files that no leader has logged.
+    if cut == LONG_CUT {
+        collect(job).await;
+    }
     machine.link.set(LinkState::Up);
 
     sleep(BEYOND_A_SCAN).await;
@@ -278,10 +281,19 @@ async fn machine_is_lost(job: &Job) {
 async fn machine_is_lost_with_the_leaders(job: &Job) {
     let open = lose_machine(job, job.directories[0], Some(Duration::MAX)).await;
     restart_servers(job).await;
-    sleep(SHORT_CUT).await;
-    assert!(!open.is_freed(job).await);
-    sleep(LONG_CUT - SHORT_CUT).await;
-    assert!(open.is_freed(job).await, "one lost machine stops the collection for too long");
+    sleep(BEYOND_A_SESSION).await;
+    for is_requested in [true, false] {
+        let other = NamedFile::create(job, open.parent).await;
+        other.remove(job).await;
+        sleep(BEYOND_A_SCAN).await;
+        if is_requested {
+            collect(job).await;
+        } else {
+            sleep(LONG_CUT - SHORT_CUT).await;
+        }
+        assert!(other.is_freed(job).await, "one lost machine stops the collection for too long");
+        assert!(!open.is_freed(job).await, "the machine has reported this file open");
+    }
 }
 
 async fn client_that_gives_up_is_lost_with_the_leaders(job: &Job) {
