@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use pando_types::project::Amount;
+use pando_types::project::{Amount, Quota};
 use pando_types::{InodeId, ProjectId, ShardId};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -35,9 +35,10 @@ pub(crate) struct ProjectMemory {
 pub(crate) struct RoundResult {
     pub began: Instant,
     pub ended: Instant,
+    pub quota: Quota,
+    /// The usage, and the inode ids that delegations hold.
+    pub charged: Amount,
     pub free: Amount,
-    /// The usage beyond the limit.
-    pub excess: Amount,
     /// Inode ids that delegations hold. They are not free.
     pub reserved: u64,
     pub granted: BTreeMap<ShardId, Amount>,

@@ -17,7 +17,7 @@ use pando_types::shard_map::ShardMap;
 use pando_types::{Command, FeatureLevel, FsError, ProjectId, Reply, ShardId, SlotId};
 use tokio::time::Instant;
 
-use super::{moves, table, unused, usage};
+use super::{moves, soft_limits, table, unused, usage};
 use crate::node::LocalNode;
 use crate::node::peers::ASK_TIMEOUT;
 use crate::node::project_memory::RoundResult;
@@ -45,7 +45,12 @@ pub(crate) async fn ask(node: &LocalNode, request: AskAllowance) -> Result<Optio
     }
     let second = share_out(node, &request).await?;
     let Some(round) = second.filter(|round| !most.fits_in(round.free) && !lacks_inodes(round)) else { return Ok(None) };
-    let lacking = unused::lacking(least, (least + round.excess) - round.free);
+    // The sizes of a command's other parts are unknown, so only room for all is sure to help.
+    let growth = if least.fits_in(round.free) { most } else { least };
+    let lacking = soft_limits::lacking(&round.quota, round.charged, growth);
+    if lacking == Amount::ZERO {
+        return Err(FsError::unavailable("the usage is within the soft limit again, which is being recorded"));
+    }
     if Box::pin(unused::free_kept_if_enough(node, &[(project, lacking)])).await? {
         return Ok(None);
     }
@@ -131,7 +136,7 @@ pub(super) async fn run_round(node: &LocalNode, request: &AskAllowance) -> Resul
     home.fence().await?;
     let table = home.summary().projects.clone();
     let map = node.cluster.map()?;
-    let Some((epoch, limit)) = table.get(project).and_then(|row| Some((row.epoch, row.quota.in_force()?))) else {
+    let Some((row, limit)) = table.get(project).and_then(|row| Some((row, row.quota.in_force()?))) else {
         return await_table(node).await;
     };
     let roots = usage::roots(&table, &[project]);
@@ -142,7 +147,7 @@ pub(super) async fn run_round(node: &LocalNode, request: &AskAllowance) -> Resul
         return Err(FsError::shard_down(*down));
     }
     let number = node.projects.round_count.fetch_add(1, Ordering::Relaxed) + 1;
-    let round = Round { epoch, term, node: node.id(), number };
+    let round = Round { epoch: row.epoch, term, node: node.id(), number };
     let change = |shard: ShardId, grant| {
         send(node, ChangeAllowance { shard, project, round, grant, slot_count: asked.get(&shard).copied() })
     };
@@ -156,7 +161,8 @@ pub(super) async fn run_round(node: &LocalNode, request: &AskAllowance) -> Resul
     }
     // After the recalls, so that this finds the receivers of all earlier rounds.
     node.require_outside(&map, &skipped, &roots).await?;
-    let free = limit - sum.charged();
+    let charged = sum.charged();
+    let free = limit - charged;
     let granted = divide(free, &shards, request.shard, most);
     debug_assert!(
         granted.values().try_fold(free, |left, amount| amount.fits_in(left).then(|| left - *amount)).is_some(),
@@ -167,8 +173,7 @@ pub(super) async fn run_round(node: &LocalNode, request: &AskAllowance) -> Resul
     // A lost grant costs only another round.
     join_all(useful.map(|(shard, amount)| change(*shard, Some(*amount)))).await;
     let reserved = sum.reserved.max(0).unsigned_abs();
-    let excess = sum.charged() - limit;
-    Ok(Some(RoundResult { began, ended: Instant::now(), free, excess, reserved, granted }))
+    Ok(Some(RoundResult { began, ended: Instant::now(), quota: row.quota, charged, free, reserved, granted }))
 }
 
 /// The asker gets what it needs and half of the rest. The other half is divided evenly.

@@ -13,7 +13,7 @@ use pando_types::{Errno, FsError, InodeId, ProjectId, Projects, ShardId};
 use tokio::time::Instant;
 
 use super::nesting::{self, Parents};
-use super::{settings, table, unused, usage};
+use super::{settings, soft_limits, table, unused, usage};
 use crate::node::LocalNode;
 use crate::placement::map::refused;
 
@@ -127,7 +127,8 @@ async fn fits(
     gaining: &[ProjectId],
     is_charged: bool,
 ) -> Result<bool, FsError> {
-    for (payer, limit) in gaining.iter().filter_map(|payer| Some((*payer, table.get(*payer)?.quota.in_force()?))) {
+    for (payer, quota) in gaining.iter().filter_map(|payer| Some((*payer, table.get(*payer)?.quota))) {
+        let Some(limit) = quota.in_force() else { continue };
         for is_freed in [false, true] {
             let sums = usage::sum(node, &[id, payer]).await?;
             let [tree, target] = [id, payer].map(|id| sums.get(&id).copied().unwrap_or_default());
@@ -139,9 +140,18 @@ async fn fits(
                 (true, _) => break,
                 (false, true) if has_reserved => return Ok(false),
                 (false, true) => {
-                    let lacking = unused::lacking(tree.charged(), total - limit);
-                    for project in [payer, id] {
-                        if Box::pin(unused::free_kept_if_enough(node, &[(project, lacking)])).await? {
+                    let in_tree = excess.zip(total - limit, |excess, above| if excess == 0 { 0 } else { above });
+                    // A tree that is charged already would keep the usage above the soft limit.
+                    let in_target = if is_charged {
+                        in_tree
+                    } else {
+                        soft_limits::lacking(&quota, target.charged(), tree.charged())
+                    };
+                    if in_target == Amount::ZERO {
+                        return Ok(false);
+                    }
+                    for lacking in [(payer, in_target), (id, in_tree)] {
+                        if Box::pin(unused::free_kept_if_enough(node, &[lacking])).await? {
                             return Ok(false);
                         }
                     }

@@ -3,11 +3,11 @@
 //! Invariant: a client hears of too little room only after unused files were freed.
 
 use pando_engine::read;
-use pando_types::project::Amount;
+use pando_types::project::{Amount, Quota};
 use pando_types::request::{QuotaRoom, ReadRoom};
 use pando_types::{FsError, MapEpoch, ProjectId};
 
-use super::{unused, usage};
+use super::{soft_limits, unused, usage};
 use crate::node::LocalNode;
 
 /// Answers a [`ReadRoom`] at the leader of the inode's shard.
@@ -17,7 +17,8 @@ pub(crate) async fn read(node: &LocalNode, epoch: MapEpoch, request: ReadRoom) -
     let project = replica.read_slot(inode.slot(), &|_| false, &|view, _| read::project(view, inode)).await?;
     let project = project.map_err(|error| replica.read_error(error))?;
     let table = replica.summary().projects.clone();
-    let limits: Vec<_> = table.chain(project).filter_map(|(id, row)| Some((id, row.quota.bytes.in_force()?))).collect();
+    let mut limits = Vec::from_iter(table.chain(project).map(|(id, row)| (id, row.quota)));
+    limits.retain(|(_, quota)| quota.bytes.in_force().is_some());
     let mut quotas = with_usage(node, &limits).await?;
     // The outermost quota that is too small pays for all files that the others pay for.
     if let Some((outermost, _)) = too_small(&quotas, wanted).last() {
@@ -29,32 +30,40 @@ pub(crate) async fn read(node: &LocalNode, epoch: MapEpoch, request: ReadRoom) -
             quotas = with_usage(node, &limits).await?;
         }
     }
-    Ok(QuotaRoom { bytes: quotas.iter().map(ByteQuota::room).min() })
+    Ok(QuotaRoom { bytes: quotas.iter().filter_map(ByteQuota::room).min() })
 }
 
 struct ByteQuota {
     project: ProjectId,
-    limit: u64,
+    quota: Quota,
     used: u64,
 }
 
 impl ByteQuota {
-    fn room(&self) -> u64 {
-        self.limit.saturating_sub(self.used)
+    /// A soft limit that the usage is within leaves the room of the hard limit, if there is one.
+    fn room(&self) -> Option<u64> {
+        if self.lacking(1) != Amount::ZERO {
+            return Some(0);
+        }
+        self.quota.bytes.hard.map(|hard| hard - self.used)
+    }
+
+    fn lacking(&self, wanted: u64) -> Amount {
+        soft_limits::lacking(&self.quota, Amount::bytes(self.used), Amount::bytes(wanted))
     }
 }
 
 /// The quotas that have no room for `wanted` bytes, each with what it lacks.
 fn too_small(quotas: &[ByteQuota], wanted: u64) -> Vec<(ProjectId, Amount)> {
-    let lacking = |quota: &ByteQuota| Amount::bytes(quota.used.saturating_add(wanted) - quota.limit);
-    quotas.iter().filter(|quota| quota.room() < wanted).map(|quota| (quota.project, lacking(quota))).collect()
+    let lacking = quotas.iter().map(|quota| (quota.project, quota.lacking(wanted)));
+    lacking.filter(|(_, amount)| *amount != Amount::ZERO).collect()
 }
 
-async fn with_usage(node: &LocalNode, limits: &[(ProjectId, u64)]) -> Result<Vec<ByteQuota>, FsError> {
+async fn with_usage(node: &LocalNode, limits: &[(ProjectId, Quota)]) -> Result<Vec<ByteQuota>, FsError> {
     if limits.is_empty() {
         return Ok(Vec::new());
     }
     let sums = usage::sum(node, &limits.iter().map(|(id, _)| *id).collect::<Vec<_>>()).await?;
     let used = |id: &ProjectId| sums.get(id).map_or(0, |tally| tally.used.amount().bytes);
-    Ok(limits.iter().map(|(id, limit)| ByteQuota { project: *id, limit: *limit, used: used(id) }).collect())
+    Ok(limits.iter().map(|(id, quota)| ByteQuota { project: *id, quota: *quota, used: used(id) }).collect())
 }

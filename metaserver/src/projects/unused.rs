@@ -76,12 +76,6 @@ pub(crate) async fn free(node: &LocalNode, request: FreeUnused) -> Result<bool, 
     is_done
 }
 
-/// What must be freed for a growth that would leave a quota `excess` above its limits. A limit that
-/// is exceeded stops only a growth that adds to it.
-pub(super) fn lacking(growth: Amount, excess: Amount) -> Amount {
-    growth.zip(excess, |growth, excess| if growth == 0 { 0 } else { excess })
-}
-
 /// Frees the files that are kept for silent clients, if that gives each of these nested projects
 /// what it lacks: a dead machine must not make running jobs fail. The outermost project comes last.
 /// Returns whether any file was freed.
@@ -91,6 +85,7 @@ pub(super) async fn free_kept_if_enough(node: &LocalNode, lacking: &[(ProjectId,
         return Ok(false);
     }
     for (project, amount) in lacking {
+        assert_ne!(*amount, Amount::ZERO, "kept files are freed only for a quota that lacks space");
         if !ask_for_kept(node, *project, true).await?.is_some_and(|kept| amount.fits_in(kept)) {
             return Ok(false);
         }

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use pando_client::OpenMode;
-use pando_types::command::{Create, NewNode};
+use pando_types::command::{Create, NewNode, Rename, RenameMode};
 use pando_types::project::{Limit, ProjectChange, Quota};
 use pando_types::{Errno, InodeId};
 use tokio::time::sleep;
@@ -46,6 +46,7 @@ pub async fn run(job: &Job) {
     file_is_written_just_before_the_cut(job).await;
     worker_crashes_as_the_cut_ends(job).await;
     quota_is_full(job).await;
+    grace_period_has_ended(job).await;
     machine_is_lost(job).await;
     machine_is_lost_with_the_leaders(job).await;
     client_that_gives_up_is_lost_with_the_leaders(job).await;
@@ -62,8 +63,12 @@ struct NamedFile {
 impl NamedFile {
     /// It bypasses the delegations, so that all machines know the file.
     async fn create(job: &Job, parent: InodeId) -> NamedFile {
+        NamedFile::create_node(job, parent, NewNode::File).await
+    }
+
+    async fn create_node(job: &Job, parent: InodeId, node: NewNode) -> NamedFile {
         let text = format!("file-{}", job.unique());
-        let create = Create { parent, name: name(&text), node: NewNode::File, mode: 0o644, umask: 0, uid: 0, gid: 0 };
+        let create = Create { parent, name: name(&text), node, mode: 0o755, umask: 0, uid: 0, gid: 0 };
         let inode = job.machines[1].client().meta().create(create).await.unwrap().inode;
         NamedFile { parent, name: text, inode }
     }
@@ -78,6 +83,13 @@ impl NamedFile {
     async fn remove(&self, job: &Job) {
         job.observer.client().lookup(self.parent, &name(&self.name)).await.unwrap();
         job.observer.client().unlink(self.parent, &name(&self.name)).await.unwrap();
+    }
+
+    async fn move_to(&self, job: &Job, new_parent: InodeId) {
+        let name = name(&self.name);
+        let mode = RenameMode::NoReplace;
+        let rename = Rename { parent: self.parent, name: name.clone(), new_parent, new_name: name, mode, unheld: None };
+        job.observer.client().meta().rename(rename).await.unwrap();
     }
 
     async fn is_freed(&self, job: &Job) -> bool {
@@ -227,6 +239,29 @@ async fn quota_is_full(job: &Job) {
     fails_and_spares(inner, 2 * DATA_BYTES, "an inner quota is too small").await;
     fails_and_spares(parent, 3 * DATA_BYTES, "the write is larger than the quota").await;
     assert_eq!(save_and_remove(job, parent, 2 * DATA_BYTES).await, Ok(()));
+    assert!(kept.is_freed(job).await);
+}
+
+/// The growth is above the soft limit also without the kept file, so it needs a new grace period.
+async fn grace_period_has_ended(job: &Job) {
+    let parent = directory_with_quota(job, job.directories[2], 10 * DATA_BYTES).await;
+    let bytes = Limit { hard: Some(3 * DATA_BYTES as u64), soft: Some(DATA_BYTES as u64 / 2), excess: None };
+    let quota = Quota { bytes, grace_seconds: 30, ..Quota::default() };
+    let kept = lose_machine(job, parent, Some(Duration::MAX)).await;
+    projects::change(&job.world, parent, ProjectChange::Quota(quota)).await;
+    sleep(BEYOND_A_SESSION).await;
+    assert_eq!(save_and_remove(job, parent, 4 * DATA_BYTES).await, Err(Errno::EDQUOT));
+    assert!(!kept.is_freed(job).await, "a file is freed for a write above the hard limit");
+
+    let source = job.directories[0];
+    let tree = NamedFile::create_node(job, source, NewNode::Directory { slot: source.slot() }).await;
+    let file = NamedFile::create(job, tree.inode).await;
+    file.open_and_fill(&job.observer).await.close().await.unwrap();
+    match job.world.random.below(3) {
+        0 => assert_eq!(save_and_remove(job, parent, DATA_BYTES).await, Ok(())),
+        1 => file.move_to(job, parent).await,
+        _ => tree.move_to(job, parent).await,
+    }
     assert!(kept.is_freed(job).await);
 }
 
