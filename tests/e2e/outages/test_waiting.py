@@ -9,7 +9,7 @@ from pathlib import Path
 
 import harness
 import pytest
-from harness.s3_emulator import NEAR, Distance
+from harness.s3_emulator import NEAR, S3_VARIABLES, Distance
 
 from e2e.cache_group import rig
 
@@ -289,3 +289,30 @@ def test_program_goes_on_in_its_new_directory_after_another_mount_has_made_it_to
     assert sorted(os.listdir(other.point / "run")) == ["first", "logs"]
     assert sorted(os.listdir(other.point / "run/logs")) == ["a", "b", "early", "late"]
     assert (other.point / "run/logs/early").read_text() == "1\n2\n"
+
+
+def test_frozen_mount_keeps_its_replaced_file_through_a_restart_and_a_collection(cluster):
+    fast_server = harness.under_test({**S3_VARIABLES, **FAST})
+    cluster.servers[1].kill()
+    cluster.launch_node(1, fast_server).wait_ready()
+    mount, other = cluster.mount_service(env=FAST), cluster.mount_service(env=FAST)
+    (other.point / "model").write_bytes(DATA)
+    program = paused(mount, "f = open('model', 'rb')", "assert f.read() == DATA")
+    (other.point / "new").write_bytes(DATA[::-1])
+    (other.point / "new").rename(other.point / "model")
+    assert cluster.ask("gc")["orphans"] == 0
+    mount.pause()
+    harness.wait_until("the expiry", lambda: cluster.ask("status")["sessions"] == 1)
+    cluster.servers[1].kill()
+    cluster.launch_node(1, fast_server).wait_ready()
+    assert cluster.ask("gc")["orphans"] == 0
+    assert cluster.ask("fsck")["orphans"] == 1
+    mount.resume()
+    resume(program)
+    assert end(program) == 0
+
+    def is_collected():
+        cluster.ask("gc")
+        return cluster.ask("fsck")["orphans"] == 0
+
+    harness.wait_until("the deletion", is_collected)
