@@ -34,7 +34,10 @@ fn message(error: &anyhow::Error) -> String {
 fn authority_message(error: &AuthorityError) -> Option<String> {
     Some(match error {
         AuthorityError::Missing(directory) => {
-            format!("there is no CA in {0}; make one with `pando cert ca {0}`", escape::shell(directory))
+            let directory = escape::shell(directory);
+            let advice =
+                format!("name the directory of your cluster's CA, or make a new one with `pando cert ca {directory}`");
+            format!("there is no CA in {directory}; {advice}")
         }
         AuthorityError::ExposedKey(path) => {
             format!("{0} is accessible to other users; run: chmod 600 {0}", escape::shell(path))
