@@ -6,6 +6,7 @@
 
 pub(crate) mod charge;
 pub(crate) mod escrow;
+pub(crate) mod kept;
 pub(crate) mod lifecycle;
 pub(crate) mod moves;
 pub(crate) mod nesting;

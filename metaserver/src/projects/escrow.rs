@@ -17,6 +17,7 @@ use pando_types::shard_map::ShardMap;
 use pando_types::{Command, FeatureLevel, FsError, ProjectId, Reply, ShardId, SlotId};
 use tokio::time::Instant;
 
+use super::kept::{self, Shortfall};
 use super::{moves, soft_limits, table, unused, usage};
 use crate::node::LocalNode;
 use crate::node::peers::ASK_TIMEOUT;
@@ -47,11 +48,14 @@ pub(crate) async fn ask(node: &LocalNode, request: AskAllowance) -> Result<Optio
     let Some(round) = second.filter(|round| !most.fits_in(round.free) && !lacks_inodes(round)) else { return Ok(None) };
     // The sizes of a command's other parts are unknown, so only room for all is sure to help.
     let growth = if least.fits_in(round.free) { most } else { least };
-    let lacking = soft_limits::lacking(&round.quota, round.charged, growth);
-    if lacking == Amount::ZERO {
+    let amount = soft_limits::lacking(&round.quota, round.charged, growth);
+    if amount == Amount::ZERO {
         return Err(FsError::unavailable("the usage is within the soft limit again, which is being recorded"));
     }
-    if Box::pin(unused::free_kept_if_enough(node, &[(project, lacking)])).await? {
+    // A request does not say whether the outer quotas pay already, so assume that they do not.
+    let table = node.cluster.tenants.table();
+    let outer = Vec::from_iter(table.chain(project).skip(1).map(|(id, row)| (id, row.quota)));
+    if Box::pin(kept::free_for_one(node, Shortfall { project, amount }, &outer, growth)).await? {
         return Ok(None);
     }
     Ok(Some(round.free))

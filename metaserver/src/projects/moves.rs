@@ -12,6 +12,7 @@ use pando_types::request::{FindCrossingLinks, PrepareMove};
 use pando_types::{Errno, FsError, InodeId, ProjectId, Projects, ShardId};
 use tokio::time::Instant;
 
+use super::kept::{self, Shortfall};
 use super::nesting::{self, Parents};
 use super::{settings, soft_limits, table, unused, usage};
 use crate::node::LocalNode;
@@ -127,33 +128,34 @@ async fn fits(
     gaining: &[ProjectId],
     is_charged: bool,
 ) -> Result<bool, FsError> {
-    for (payer, quota) in gaining.iter().filter_map(|payer| Some((*payer, table.get(*payer)?.quota))) {
+    let quotas = Vec::from_iter(gaining.iter().filter_map(|payer| Some((*payer, table.get(*payer)?.quota))));
+    for (index, &(payer, quota)) in quotas.iter().enumerate() {
         let Some(limit) = quota.in_force() else { continue };
         for is_freed in [false, true] {
             let sums = usage::sum(node, &[id, payer]).await?;
             let [tree, target] = [id, payer].map(|id| sums.get(&id).copied().unwrap_or_default());
-            let total = target.charged() + if is_charged { Amount::ZERO } else { tree.charged() };
+            let growth = tree.charged();
+            let total = target.charged() + if is_charged { Amount::ZERO } else { growth };
             // A limit that is already exceeded stops only a tree that adds to it.
-            let excess = (total - limit).zip(tree.charged(), u64::min);
+            let excess = (total - limit).zip(growth, |excess, growth| if growth == 0 { 0 } else { excess });
             let has_reserved = excess.inodes > 0 && (target.reserved > 0 || tree.reserved > 0);
             match (excess == Amount::ZERO, is_freed) {
                 (true, _) => break,
                 (false, true) if has_reserved => return Ok(false),
                 (false, true) => {
-                    let in_tree = excess.zip(total - limit, |excess, above| if excess == 0 { 0 } else { above });
-                    // A tree that is charged already would keep the usage above the soft limit.
-                    let in_target = if is_charged {
-                        in_tree
+                    let (amount, outer) = if is_charged {
+                        // The tree keeps a soft limit in force, and fits the outer quotas.
+                        (excess, &[][..])
                     } else {
-                        soft_limits::lacking(&quota, target.charged(), tree.charged())
+                        (soft_limits::lacking(&quota, target.charged(), growth), &quotas[index + 1..])
                     };
-                    if in_target == Amount::ZERO {
+                    let in_target = Shortfall { project: payer, amount };
+                    let in_tree = Shortfall { project: id, amount: excess };
+                    if amount == Amount::ZERO
+                        || Box::pin(kept::free_for_one(node, in_target, outer, growth)).await?
+                        || Box::pin(kept::free_for_one(node, in_tree, outer, growth - excess)).await?
+                    {
                         return Ok(false);
-                    }
-                    for lacking in [(payer, in_target), (id, in_tree)] {
-                        if Box::pin(unused::free_kept_if_enough(node, &[lacking])).await? {
-                            return Ok(false);
-                        }
                     }
                     return Err(refused(Errno::EDQUOT, "the directory does not fit into the target's quota"));
                 }

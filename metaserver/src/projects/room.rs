@@ -7,6 +7,7 @@ use pando_types::project::{Amount, Quota};
 use pando_types::request::{QuotaRoom, ReadRoom};
 use pando_types::{FsError, MapEpoch, ProjectId};
 
+use super::kept::{self, Shortfall};
 use super::{soft_limits, unused, usage};
 use crate::node::LocalNode;
 
@@ -21,12 +22,12 @@ pub(crate) async fn read(node: &LocalNode, epoch: MapEpoch, request: ReadRoom) -
     limits.retain(|(_, quota)| quota.bytes.in_force().is_some());
     let mut quotas = with_usage(node, &limits).await?;
     // The outermost quota that is too small pays for all files that the others pay for.
-    if let Some((outermost, _)) = too_small(&quotas, wanted).last() {
-        if !unused::free_everywhere(node, *outermost, false).await? {
+    if let Some(outermost) = too_small(&quotas, wanted).last() {
+        if !unused::free_everywhere(node, outermost.project, false).await? {
             return Err(FsError::unavailable("deleted files are still being freed"));
         }
         quotas = with_usage(node, &limits).await?;
-        if Box::pin(unused::free_kept_if_enough(node, &too_small(&quotas, wanted))).await? {
+        if Box::pin(kept::free_for_all(node, &too_small(&quotas, wanted))).await? {
             quotas = with_usage(node, &limits).await?;
         }
     }
@@ -54,9 +55,9 @@ impl ByteQuota {
 }
 
 /// The quotas that have no room for `wanted` bytes, each with what it lacks.
-fn too_small(quotas: &[ByteQuota], wanted: u64) -> Vec<(ProjectId, Amount)> {
-    let lacking = quotas.iter().map(|quota| (quota.project, quota.lacking(wanted)));
-    lacking.filter(|(_, amount)| *amount != Amount::ZERO).collect()
+fn too_small(quotas: &[ByteQuota], wanted: u64) -> Vec<Shortfall> {
+    let shortfalls = quotas.iter().map(|quota| Shortfall { project: quota.project, amount: quota.lacking(wanted) });
+    shortfalls.filter(|shortfall| shortfall.amount != Amount::ZERO).collect()
 }
 
 async fn with_usage(node: &LocalNode, limits: &[(ProjectId, Quota)]) -> Result<Vec<ByteQuota>, FsError> {

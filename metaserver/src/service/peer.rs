@@ -20,7 +20,7 @@ use crate::cross_shard::{away_sessions, logged, outcome, removed, snapshots};
 use crate::damage::{self, audit};
 use crate::node::LocalNode;
 use crate::placement::{fitness, map, membership, merges, shards, survey};
-use crate::projects::{escrow, moves, nesting, retag, unused, usage};
+use crate::projects::{escrow, kept, moves, nesting, retag, unused, usage};
 use crate::status::node_report;
 use crate::{incarnation, qos, store_move, tenants};
 
@@ -52,7 +52,7 @@ pub(super) async fn dispatch(node: &LocalNode, caller: &Caller, request: PeerReq
         PeerRequest::AskAllowance(request) => answer(request, |r| escrow::ask(node, r).boxed()).await,
         PeerRequest::ChangeAllowance(request) => answer(request, |r| escrow::change(node, r)).await,
         PeerRequest::FreeUnused(request) => answer(request, |r| unused::free(node, r).boxed()).await,
-        PeerRequest::FreeKept(request) => answer(request, |r| unused::free_kept(node, r).boxed()).await,
+        PeerRequest::FreeKept(request) => answer(request, |r| kept::free(node, r).boxed()).await,
         PeerRequest::PrepareMove(request) => answer(request, |r| moves::prepare(node, r).boxed()).await,
         PeerRequest::FinishMove(request) => answer(request, |r| moves::finish(node, r.directory).boxed()).await,
         PeerRequest::ReadInodeProjects(request) => answer(request, |r| tenants::inodes::read_projects(node, r)).await,

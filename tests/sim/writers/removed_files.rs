@@ -47,6 +47,7 @@ pub async fn run(job: &Job) {
     worker_crashes_as_the_cut_ends(job).await;
     quota_is_full(job).await;
     grace_period_has_ended(job).await;
+    outer_quota_is_full_too(job).await;
     machine_is_lost(job).await;
     machine_is_lost_with_the_leaders(job).await;
     client_that_gives_up_is_lost_with_the_leaders(job).await;
@@ -85,11 +86,11 @@ impl NamedFile {
         job.observer.client().unlink(self.parent, &name(&self.name)).await.unwrap();
     }
 
-    async fn move_to(&self, job: &Job, new_parent: InodeId) {
+    async fn move_to(&self, job: &Job, new_parent: InodeId) -> Result<(), Errno> {
         let name = name(&self.name);
         let mode = RenameMode::NoReplace;
         let rename = Rename { parent: self.parent, name: name.clone(), new_parent, new_name: name, mode, unheld: None };
-        job.observer.client().meta().rename(rename).await.unwrap();
+        job.observer.client().meta().rename(rename).await.map(drop).map_err(|error| error.errno)
     }
 
     async fn is_freed(&self, job: &Job) -> bool {
@@ -253,16 +254,51 @@ async fn grace_period_has_ended(job: &Job) {
     assert_eq!(save_and_remove(job, parent, 4 * DATA_BYTES).await, Err(Errno::EDQUOT));
     assert!(!kept.is_freed(job).await, "a file is freed for a write above the hard limit");
 
+    let growth = *job.world.random.pick(&GROWTHS);
+    assert_eq!(grow(job, parent, growth).await, Ok(()), "{growth:?}");
+    assert!(kept.is_freed(job).await);
+}
+
+/// The kept file fills the inner quota, and a file with a name the outer one.
+async fn outer_quota_is_full_too(job: &Job) {
+    let outer = directory_with_quota(job, job.directories[3], 10 * DATA_BYTES).await;
+    let inner = directory_with_quota(job, outer, DATA_BYTES + 1000).await;
+    let kept = lose_machine(job, inner, Some(Duration::MAX)).await;
+    let live = NamedFile::create(job, outer).await;
+    live.open_and_fill(&job.observer).await.close().await.unwrap();
+    sleep(BEYOND_A_SESSION).await;
+    set_quota(job, outer, DATA_BYTES + 1000).await;
+    for growth in GROWTHS {
+        assert_eq!(grow(job, inner, growth).await, Err(Errno::EDQUOT), "{growth:?}");
+        assert!(!kept.is_freed(job).await, "a file is freed to no use: {growth:?}");
+    }
+    set_quota(job, outer, 2 * DATA_BYTES + 1000).await;
+    let growth = *job.world.random.pick(&GROWTHS);
+    assert_eq!(grow(job, inner, growth).await, Ok(()), "{growth:?}");
+    assert!(kept.is_freed(job).await);
+}
+
+/// Each of these asks a quota in its own way.
+#[derive(Debug, Clone, Copy)]
+enum Growth {
+    Write,
+    MoveFile,
+    MoveTree,
+}
+
+const GROWTHS: [Growth; 3] = [Growth::Write, Growth::MoveFile, Growth::MoveTree];
+
+/// Brings `DATA_BYTES` into a directory.
+async fn grow(job: &Job, parent: InodeId, growth: Growth) -> Result<(), Errno> {
     let source = job.directories[0];
     let tree = NamedFile::create_node(job, source, NewNode::Directory { slot: source.slot() }).await;
     let file = NamedFile::create(job, tree.inode).await;
     file.open_and_fill(&job.observer).await.close().await.unwrap();
-    match job.world.random.below(3) {
-        0 => assert_eq!(save_and_remove(job, parent, DATA_BYTES).await, Ok(())),
-        1 => file.move_to(job, parent).await,
-        _ => tree.move_to(job, parent).await,
+    match growth {
+        Growth::Write => save_and_remove(job, parent, DATA_BYTES).await,
+        Growth::MoveFile => file.move_to(job, parent).await,
+        Growth::MoveTree => tree.move_to(job, parent).await,
     }
-    assert!(kept.is_freed(job).await);
 }
 
 /// A shard with one client deletes such a file together with its name.
