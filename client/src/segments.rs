@@ -212,6 +212,12 @@ impl Segments {
         }
     }
 
+    /// Makes a spilled segment durable in the store.
+    pub(crate) async fn put_spilled(&self, id: SegmentId) -> Result<(), SegmentError> {
+        let staging = self.staging.as_ref().expect("only a client with a staging disk has spilled segments");
+        self.store_waits.retry(|| staging.finish(id)).await
+    }
+
     /// Bytes on the staging disk.
     pub(crate) fn staging_bytes(&self) -> u64 {
         self.staging.as_ref().map_or(0, |staging| staging.bytes())

@@ -30,6 +30,7 @@ mod registers;
 mod removed_files;
 mod repeated_calls;
 mod rows;
+mod spills;
 
 use std::sync::Arc;
 
@@ -65,7 +66,7 @@ fn scenario(name: &str) -> Scenario {
             Scenario { faults: vec![Fault::BrokenLink], rounds: 3, needs_three_nodes: true, ..scenario("pauses") }
         }
         "slow_disks" => Scenario { faults: vec![Fault::SlowDisk], rounds: 2, ..scenario("broken_links") },
-        "cut_off_files" | "lost_locks" | "first_write" | "common_outages" => scenario("pauses"),
+        "cut_off_files" | "lost_locks" | "first_write" | "common_outages" | "spills" => scenario("pauses"),
         "crashed_buffers" => Scenario { waits: true, mostly_stages: true, ..outages },
         "crashed_logs" | "crashed_files" => {
             let crashes = [Fault::Crash, Fault::Crash, Fault::Crash, Fault::LateSuccessor, Fault::ReplacementInMemory];
@@ -113,6 +114,7 @@ pub async fn run_scenario(name: &str, world: Arc<World>) {
         "common_outages" => return common_outages::keep_the_order_of_calls(&job).await,
         "cut_off_files" => return cut_off::keep_files(&job).await,
         "removed_files" => return removed_files::run(&job).await,
+        "spills" => return spills::run(&job).await,
         "lost_locks" => return lost_locks::run(&job).await,
         "repeated" => return repeated_calls::run(&job).await,
         "ordered" => return ordered_calls::run_without_faults(&job).await,
@@ -432,6 +434,11 @@ fn mount_that_was_cut_off_keeps_its_uploads_and_its_unlinked_files() {
 #[test]
 fn mount_that_was_cut_off_keeps_the_open_files_that_others_have_removed() {
     run_seeds("writers/removed_files", 6);
+}
+
+#[test]
+fn spilled_blocks_wait_for_the_store() {
+    run_seeds("writers/spills", 6);
 }
 
 #[test]

@@ -141,8 +141,8 @@ impl Files {
     }
 
     async fn finish_spilled(&self, block: &Arc<SealedBlock>) -> Result<(), FsError> {
-        if let (Some(location), Some(staging)) = (block.location(), &self.segments.staging) {
-            staging.finish(location.segment).await?;
+        if let Some(location) = block.location() {
+            self.segments.put_spilled(location.segment).await?;
             block.stored(location);
         }
         Ok(())
