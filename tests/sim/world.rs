@@ -49,6 +49,8 @@ pub struct World {
     backup_change: BackupChange,
     pub dir: PathBuf,
     pub store: Store,
+    /// Set by [`World::with_backups`].
+    pub store_faults: StoreFaults,
     /// The nodes whose way to the store can fail alone, from their next start on.
     pub node_stores: Mutex<BTreeMap<NodeId, Store>>,
     began: Instant,
@@ -127,6 +129,7 @@ impl World {
             backup_change: BackupChange::default(),
             dir: dir.to_owned(),
             store,
+            store_faults: StoreFaults::new(),
             node_stores: Mutex::default(),
             began: Instant::now(),
             program: Mutex::new(FeatureLevel::NEWEST),
@@ -154,7 +157,8 @@ impl World {
     /// The same world with a store in memory, and restore points that come and go within seconds.
     pub fn with_backups(self, faults: StoreFaults) -> World {
         World {
-            store: Store::in_memory("sim").with_faults(faults),
+            store: Store::in_memory("sim").with_faults(faults.clone()),
+            store_faults: faults,
             backup_interval: Duration::from_millis(1200),
             backup_change: BackupChange { keep: Some(BackupKeep::Seconds(10)), ..BackupChange::default() },
             ..self

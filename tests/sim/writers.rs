@@ -26,6 +26,7 @@ mod publishing;
 mod publishing_races;
 mod races;
 mod ranks;
+mod refused_log;
 mod registers;
 mod removed_files;
 mod repeated_calls;
@@ -66,7 +67,8 @@ fn scenario(name: &str) -> Scenario {
             Scenario { faults: vec![Fault::BrokenLink], rounds: 3, needs_three_nodes: true, ..scenario("pauses") }
         }
         "slow_disks" => Scenario { faults: vec![Fault::SlowDisk], rounds: 2, ..scenario("broken_links") },
-        "cut_off_files" | "lost_locks" | "first_write" | "common_outages" | "spills" => scenario("pauses"),
+        "cut_off_files" | "lost_locks" | "first_write" | "common_outages" => scenario("pauses"),
+        "spills" | "refused_log" => scenario("pauses"),
         "crashed_buffers" => Scenario { waits: true, mostly_stages: true, ..outages },
         "crashed_logs" | "crashed_files" => {
             let crashes = [Fault::Crash, Fault::Crash, Fault::Crash, Fault::LateSuccessor, Fault::ReplacementInMemory];
@@ -115,6 +117,7 @@ pub async fn run_scenario(name: &str, world: Arc<World>) {
         "cut_off_files" => return cut_off::keep_files(&job).await,
         "removed_files" => return removed_files::run(&job).await,
         "spills" => return spills::run(&job).await,
+        "refused_log" => return refused_log::run(&job).await,
         "lost_locks" => return lost_locks::run(&job).await,
         "repeated" => return repeated_calls::run(&job).await,
         "ordered" => return ordered_calls::run_without_faults(&job).await,
@@ -439,6 +442,11 @@ fn mount_that_was_cut_off_keeps_the_open_files_that_others_have_removed() {
 #[test]
 fn spilled_blocks_wait_for_the_store() {
     run_seeds("writers/spills", 6);
+}
+
+#[test]
+fn commit_that_the_log_has_refused_holds_up_no_other_change() {
+    run_seeds("writers/refused_log", 6);
 }
 
 #[test]

@@ -149,13 +149,19 @@ impl Files {
     /// recall of its delegation does not wait for long.
     async fn commit_closed_file(self: &Arc<Self>, file: &Arc<OpenFile>) -> Result<(), FsError> {
         let mut commit = pin!(self.commit_batched(file, WantedChanges::Closed));
-        let committed = tokio::time::timeout(EARLY_CLOSE_TIME_MAX, &mut commit).await;
-        if !matches!(committed, Ok(Ok(()))) && !file.query(|state| state.is_abandoned()) {
-            Box::pin(self.report_before_error(file.inode, true)).await;
-        }
-        match committed {
-            Ok(result) => result,
-            Err(_) => commit.await,
+        let report = async {
+            if !file.query(|state| state.is_abandoned()) {
+                Box::pin(self.report_before_error(file.inode, true)).await;
+            }
+        };
+        match tokio::time::timeout(EARLY_CLOSE_TIME_MAX, &mut commit).await {
+            Ok(Ok(())) => Ok(()),
+            Ok(Err(error)) => {
+                report.await;
+                Err(error)
+            }
+            // The commit must go on meanwhile: it may be running a batch of other files.
+            Err(_) => futures::join!(commit, report).0,
         }
     }
 
@@ -421,7 +427,7 @@ impl Files {
         let receiver = file.clone();
         let sender = CommitSender {
             fence: prepared.fence,
-            take_receipt: Arc::new(move |receipt| receiver.with(|state| state.mark_sent(receipt))),
+            set_receipt: Arc::new(move |receipt| receiver.with(|state| state.set_receipt(receipt))),
         };
         let outcome = Wait::SharedCommit.during(self.packer.submit(file.inode, prepared, sender, queue)).await;
         self.apply_outcome(file, outcome)

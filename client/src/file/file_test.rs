@@ -673,7 +673,7 @@ async fn commit_is_kept_until_its_result_is_in_the_record() {
     let commit = Arc::downgrade(&receipt.command);
     file.with(|state| state.end_commit(FileFate::NotApplied, None));
     file.with(|state| state.next_step(usize::MAX, Instant::now(), Instant::now())).unwrap();
-    file.with(|state| state.mark_sent(receipt));
+    file.with(|state| state.set_receipt(Some(receipt)));
     file.with(|state| {
         state.requeue_commit();
         assert!(commit.upgrade().is_some());

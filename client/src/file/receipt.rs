@@ -59,7 +59,8 @@ impl ReplyPosition {
 pub(crate) struct CommitSender {
     /// See [`CommitTerms::fence`].
     pub(crate) fence: Option<SessionId>,
-    pub(crate) take_receipt: Arc<dyn Fn(CommitReceipt) + Send + Sync>,
+    /// `None` after a refusal that has had no effect, if the commit will be sent again.
+    pub(crate) set_receipt: Arc<dyn Fn(Option<CommitReceipt>) + Send + Sync>,
 }
 
 /// The open files that take part in a command.
@@ -91,7 +92,7 @@ impl CommitSenders {
 
     fn give_receipts(&self, command: &Arc<SentCommit>) {
         for (position, sender) in &self.0 {
-            (sender.take_receipt)(CommitReceipt { command: command.clone(), position: *position });
+            (sender.set_receipt)(Some(CommitReceipt { command: command.clone(), position: *position }));
         }
     }
 }

@@ -192,6 +192,9 @@ impl Calls {
             if let Some(mut sending) = sending {
                 sending.outcome = outcome_of(&answer);
             }
+            if self.commit_terms.is_some() && answer.is_ok() {
+                op.mark_answered();
+            }
             match answer {
                 Ok(Response::Reply(Reply::Refused(errno))) => return Err(FsError::user(errno)),
                 Ok(Response::ReplyWithDirectories(answer)) => return Ok(answer),

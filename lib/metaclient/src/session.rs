@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use pando_types::limits::SESSION_WINDOW_OPS;
 use pando_types::{FsError, OpId, SegmentId, SessionId, ShardId, SlotId};
@@ -20,6 +20,10 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
 use crate::mount_state::{MountState, Saved, StateKind, StateRecord};
+
+/// How long a full window waits for the senders of answered commits to save their replies. A sender
+/// that takes longer may itself be waiting for an op id.
+const SAVE_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// The client's side of one session.
 pub(crate) struct ClientSession {
@@ -68,6 +72,8 @@ impl Saved for JoinedShard {
 struct Window {
     next: u64,
     in_progress: BTreeSet<u64>,
+    /// The operations in progress that have their replies.
+    answered: BTreeSet<u64>,
     /// See [`PendingOp::park`].
     parked: BTreeSet<u64>,
     /// The predecessor's operations. Its records name them until the take-over has ended.
@@ -160,10 +166,29 @@ impl ClientSession {
             if let Some(op) = self.try_begin() {
                 return Ok(op);
             }
-            if tokio::time::timeout_at(deadline.into(), freed).await.is_err() {
+            let until = deadline.min(Instant::now() + SAVE_TIME_MAX);
+            if tokio::time::timeout_at(until.into(), freed).await.is_ok() {
+                continue;
+            }
+            if until == deadline {
                 return Err(FsError::unavailable("too many changes are waiting for the metadata server"));
             }
+            self.change_window(|window| {
+                let answered = std::mem::take(&mut window.answered);
+                window.in_progress.retain(|sequence| !answered.contains(sequence));
+                window.parked.extend(answered);
+            });
         }
+    }
+
+    /// Wakes only as many waiters as the change makes room for: hundreds may be waiting.
+    fn change_window(&self, change: impl FnOnce(&mut Window)) {
+        let mut window = self.lock();
+        let before = window.first_in_progress();
+        change(&mut window);
+        let room = window.first_in_progress() - before;
+        drop(window);
+        (0..room).for_each(|_| self.freed.notify_one());
     }
 
     /// Takes the next op id, unless the window is full.
@@ -292,6 +317,14 @@ impl PendingOp {
         self.session.lock().next - self.sequence > SESSION_WINDOW_OPS / 2
     }
 
+    /// From now on it is parked if it keeps the window full for [`SAVE_TIME_MAX`].
+    pub(crate) fn mark_answered(&self) {
+        let mut window = self.session.lock();
+        if window.in_progress.contains(&self.sequence) {
+            window.answered.insert(self.sequence);
+        }
+    }
+
     /// Stops blocking the window, so that a shard that is down does not stop the others. The reply
     /// stays unacknowledged only until the window passes it.
     pub(crate) fn park(&self) {
@@ -303,14 +336,11 @@ impl PendingOp {
     }
 
     fn leave(&self, change_parked: impl FnOnce(&mut BTreeSet<u64>) -> bool) {
-        let mut window = self.session.lock();
-        let before = window.first_in_progress();
-        window.in_progress.remove(&self.sequence);
-        change_parked(&mut window.parked);
-        let room = window.first_in_progress() - before;
-        drop(window);
-        // Wake only as many waiters as there is room for: hundreds may be waiting.
-        (0..room).for_each(|_| self.session.freed.notify_one());
+        self.session.change_window(|window| {
+            window.in_progress.remove(&self.sequence);
+            window.answered.remove(&self.sequence);
+            change_parked(&mut window.parked);
+        });
     }
 }
 
@@ -437,6 +467,18 @@ mod tests {
             assert_eq!(session.try_begin().unwrap().acked(), 1);
         }
         assert_eq!(session.try_begin().unwrap().acked(), SESSION_WINDOW_OPS + 1);
+    }
+
+    #[tokio::test]
+    async fn sender_of_an_answered_commit_gets_another_op_id_from_a_full_window() {
+        let session = ClientSession::new(SessionId(4), &MountState::default());
+        let commit = session.try_begin().unwrap();
+        commit.mark_answered();
+        for _ in 1..SESSION_WINDOW_OPS {
+            assert_eq!(session.try_begin().unwrap().acked(), 1);
+        }
+        assert!(session.try_begin().is_none());
+        assert!(session.begin(Instant::now() + 10 * SAVE_TIME_MAX).await.is_ok());
     }
 
     #[tokio::test]

@@ -295,7 +295,7 @@ impl Packer {
             return Vec::new();
         }
         match self.metadata.commit(OutgoingCommit { commit, object, guards, senders }).await {
-            Err(error) if is_logged && error == FsError::user(Errno::EBUSY) => return sent,
+            Err(error) if is_logged && error == FsError::user(Errno::EBUSY) => return without_receipts(sent),
             Ok(results) if results.len() == sent.len() => {
                 // The shard leaves the segments of a file whose guard has failed to its client.
                 let taken = sent.iter().zip(&results).filter(|(_, result)| **result != Err(Errno::ESTALE));
@@ -314,7 +314,7 @@ impl Packer {
                 let (full, others): (Vec<_>, Vec<_>) = sent.into_iter().partition(|(item, _)| item.needs_space());
                 let (refused, rest) = if full.is_empty() { (others, full) } else { (full, others) };
                 refused.into_iter().for_each(|(item, _)| item.finish(CommitOutcome::Refused(Errno::ENOSPC)));
-                return rest;
+                return without_receipts(rest);
             }
             Err(error) => sent.into_iter().for_each(|(item, _)| item.finish(CommitOutcome::Failed(error.clone()))),
         }
@@ -377,6 +377,15 @@ impl Item {
     fn command_bytes(&self) -> usize {
         self.prepared.commit.encoded_bytes_max(self.prepared.pieces.len())
     }
+}
+
+/// For items that are sent again. An op id must not be held while they wait for the store: it would
+/// fill the session's window, and its shard may forget the reply that a successor asks for.
+fn without_receipts(items: Vec<(Item, BlockLocations)>) -> Vec<(Item, BlockLocations)> {
+    for sender in items.iter().filter_map(|(item, _)| item.sender.as_ref()) {
+        (sender.set_receipt)(None);
+    }
+    items
 }
 
 fn is_large(waiting: &VecDeque<Item>) -> bool {

@@ -241,11 +241,12 @@ impl FileState {
         }
     }
 
-    /// Records the id under which the active commit leaves, unless a loss has ended it.
-    pub(crate) fn mark_sent(&mut self, receipt: CommitReceipt) {
+    /// Records the id under which the active commit leaves, or that it has none again, unless a
+    /// loss has ended it.
+    pub(crate) fn set_receipt(&mut self, receipt: Option<CommitReceipt>) {
         if let Some(active) = &mut self.active {
             assert!(!matches!(active.phase, CommitPhase::Unanswered(_)), "an unanswered commit gets no second id");
-            active.phase = CommitPhase::Sent(receipt);
+            active.phase = receipt.map_or(CommitPhase::Prepared, CommitPhase::Sent);
         }
     }
 

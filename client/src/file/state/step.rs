@@ -21,7 +21,7 @@ impl FilePhase {
         self == before
             || matches!(
                 (before, self),
-                (Dirty, Prepared) | (Prepared, Sent) | (Sent, Unanswered) | (_, Clean | Dirty | Lost)
+                (Dirty | Sent, Prepared) | (Prepared, Sent) | (Sent, Unanswered) | (_, Clean | Dirty | Lost)
             )
     }
 }
