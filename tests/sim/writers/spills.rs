@@ -36,7 +36,8 @@ pub async fn run(job: &Job) {
     }
     finish_outage(job, &machine).await;
 
-    let (log_inode, model_inode) = (log.inode, model.inode);
+    let log_inode = log.inode;
+    let model_inode = model.inode;
     log.write(0, b"saved\n").await.expect("an outage fails no write");
     log.close().await.expect("an outage loses no line");
     model.close().await.expect("an outage loses no block");
