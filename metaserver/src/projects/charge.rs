@@ -4,8 +4,9 @@
 
 use std::time::Duration;
 
+use pando_engine::{Kv, read};
 use pando_types::command::NearQuota;
-use pando_types::project::{Amount, QuotaLeft, Shortage};
+use pando_types::project::{Amount, QuotaLeft};
 use pando_types::request::{AskAllowance, FinishMove, PrepareMove};
 use pando_types::{Command, Envelope, Errno, ErrorKind, FsError, InodeId, ProjectId, Reply, ShardId};
 use tokio::time::Instant;
@@ -63,6 +64,7 @@ async fn retry(
     deadline: Instant,
 ) -> Result<Reply, FsError> {
     let shard = leader.replica.shard;
+    let from = source_project(leader, &envelope.command);
     let (mut left, mut moved): (Vec<QuotaLeft>, Vec<InodeId>) = (Vec::new(), Vec::new());
     let mut move_refusal = None;
     for turn in 0.. {
@@ -74,7 +76,7 @@ async fn retry(
         }
         match reply {
             Reply::Short(shortage) => {
-                let free = ask_allowance(node, shard, shortage).await?;
+                let free = ask_allowance(node, AskAllowance { shard, shortage, from }).await?;
                 left.retain(|known| known.project != shortage.project);
                 left.extend(free.map(|free| QuotaLeft { project: shortage.project, free }));
             }
@@ -102,9 +104,14 @@ fn later(detail: String) -> FsError {
     FsError { kind: ErrorKind::Throttled(RETRY_AFTER_MS), errno: Errno::EAGAIN, detail }
 }
 
-async fn ask_allowance(node: &LocalNode, shard: ShardId, shortage: Shortage) -> Result<Option<Amount>, FsError> {
-    let request = AskAllowance { shard, shortage };
-    let home = escrow::home(node, shortage.project)?;
+/// A rename runs in the shard of the directory that it leaves.
+fn source_project(leader: &Leader, command: &Command) -> ProjectId {
+    let (Command::Rename(rename) | Command::RenameIf(rename, _)) = command else { return ProjectId::NONE };
+    read::project(&leader.replica.kv.view(), rename.parent).unwrap_or(ProjectId::NONE)
+}
+
+async fn ask_allowance(node: &LocalNode, request: AskAllowance) -> Result<Option<Amount>, FsError> {
+    let home = escrow::home(node, request.shortage.project)?;
     match node.leader(home) {
         Ok(_) => escrow::ask(node, request).await.map_err(not_a_redirect),
         Err(_) => node.ask_shard(home, request).await,

@@ -52,9 +52,10 @@ pub(crate) async fn ask(node: &LocalNode, request: AskAllowance) -> Result<Optio
     if amount == Amount::ZERO {
         return Err(FsError::unavailable("the usage is within the soft limit again, which is being recorded"));
     }
-    // A request does not say whether the outer quotas pay already, so assume that they do not.
     let table = node.cluster.tenants.table();
-    let outer = Vec::from_iter(table.chain(project).skip(1).map(|(id, row)| (id, row.quota)));
+    let paying = table.payers(request.from);
+    let outer = table.chain(project).skip(1).filter(|(id, _)| !paying.contains(id));
+    let outer = Vec::from_iter(outer.map(|(id, row)| (id, row.quota)));
     if Box::pin(kept::free_for_one(node, Shortfall { project, amount }, &outer, growth)).await? {
         return Ok(None);
     }
@@ -63,7 +64,8 @@ pub(crate) async fn ask(node: &LocalNode, request: AskAllowance) -> Result<Optio
 
 /// Runs a round, unless a concurrent one serves this request too. `None` if there is no quota.
 async fn share_out(node: &LocalNode, request: &AskAllowance) -> Result<Option<RoundResult>, FsError> {
-    let (AskAllowance { shard, shortage }, arrived) = (request, Instant::now());
+    let AskAllowance { shard, shortage, .. } = request;
+    let arrived = Instant::now();
     let lock = node.projects.rounds.lock().entry(shortage.project).or_default().clone();
     let mut last = lock.lock().await;
     if let Some(round) = &*last {

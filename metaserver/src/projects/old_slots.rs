@@ -74,7 +74,8 @@ fn projects_in(replica: &Replica, slot: SlotId) -> Vec<ProjectId> {
 async fn link_accounts(node: &LocalNode, replica: &Replica, project: ProjectId) -> Result<(), FsError> {
     let has_quota = replica.summary().projects.get(project).is_some_and(|row| row.quota.in_force().is_some());
     let shortage = Shortage { project, most: Amount::ZERO, least: Amount::ZERO };
-    if has_quota && escrow::run_round(node, &AskAllowance { shard: replica.shard, shortage }).await?.is_none() {
+    let request = AskAllowance { shard: replica.shard, shortage, from: ProjectId::NONE };
+    if has_quota && escrow::run_round(node, &request).await?.is_none() {
         return Err(FsError::unavailable("the table of projects is changing"));
     }
     let mut accounts = usage::by_shard(node, &[project]).await?;

@@ -48,6 +48,7 @@ pub async fn run(job: &Job) {
     quota_is_full(job).await;
     grace_period_has_ended(job).await;
     outer_quota_is_full_too(job).await;
+    move_within_a_full_quota(job).await;
     machine_is_lost(job).await;
     machine_is_lost_with_the_leaders(job).await;
     client_that_gives_up_is_lost_with_the_leaders(job).await;
@@ -275,6 +276,19 @@ async fn outer_quota_is_full_too(job: &Job) {
     set_quota(job, outer, 2 * DATA_BYTES + 1000).await;
     let growth = *job.world.random.pick(&GROWTHS);
     assert_eq!(grow(job, inner, growth).await, Ok(()), "{growth:?}");
+    assert!(kept.is_freed(job).await);
+}
+
+/// The outer quota pays for the moved file already, so it need not have room.
+async fn move_within_a_full_quota(job: &Job) {
+    let outer = directory_with_quota(job, job.directories[3], 10 * DATA_BYTES).await;
+    let inner = directory_with_quota(job, outer, DATA_BYTES + 1000).await;
+    let kept = lose_machine(job, inner, Some(Duration::MAX)).await;
+    let moved = NamedFile::create(job, outer).await;
+    moved.open_and_fill(&job.observer).await.close().await.unwrap();
+    sleep(BEYOND_A_SESSION).await;
+    set_quota(job, outer, DATA_BYTES + 1000).await;
+    assert_eq!(moved.move_to(job, inner).await, Ok(()));
     assert!(kept.is_freed(job).await);
 }
 

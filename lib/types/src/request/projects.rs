@@ -71,6 +71,9 @@ pub struct StartRetag {
 pub struct AskAllowance {
     pub shard: ShardId,
     pub shortage: Shortage,
+    /// The project that a rename leaves. The quotas at and above it pay for the inode already.
+    #[serde(with = "Since::<4>")]
+    pub from: ProjectId,
 }
 
 /// Applies [`crate::Command::RecallAllowance`] or [`crate::Command::GrantAllowance`]. Unlike
