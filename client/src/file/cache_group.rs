@@ -25,6 +25,9 @@ const LOG_TARGET: &str = "pando_client::file::segments::grouped";
 /// One call warms so much of a file, so that its caller can show progress and be interrupted.
 const WARM_STEP_BYTES: u64 = 512 << 20;
 const WARMED_PARALLEL_MAX: usize = 64;
+/// While this client can read the store, the members get about a minute to notice that it is back.
+const WARM_PAUSE_FIRST: Duration = Duration::from_secs(1);
+const WARM_PAUSE_MAX: Duration = Duration::from_secs(32);
 
 impl Files {
     /// See [`crate::Client::join_cache_group`]. The error is a sentence about the group.
@@ -134,16 +137,31 @@ impl Files {
         pin_seconds: Option<u32>,
     ) -> Result<bool, FsError> {
         let group = self.segments.group().ok_or(Errno::ENODATA)?;
-        let _permit = self.fetches.acquire(PIECE_BYTES).await;
-        match group.warm(piece, begun, pin_seconds).await {
-            WarmedPiece::Held { store_bytes } => {
-                self.pay_read(inode, piece.segment, store_bytes.into()).await;
-                Ok(true)
+        let mut pause = WARM_PAUSE_FIRST;
+        loop {
+            let permit = self.fetches.acquire(PIECE_BYTES).await;
+            match group.warm(piece, begun, pin_seconds).await {
+                WarmedPiece::Held { store_bytes } => {
+                    self.pay_read(inode, piece.segment, store_bytes.into()).await;
+                    return Ok(true);
+                }
+                WarmedPiece::NoRoom => return Ok(false),
+                // The servers still have it in their log.
+                WarmedPiece::StoreFailed if piece.segment.is_logged() => return Ok(true),
+                WarmedPiece::StoreFailed if pause > WARM_PAUSE_MAX => {
+                    return Err(FsError::unavailable("a member of the cache group cannot read the store"));
+                }
+                WarmedPiece::StoreFailed => {}
             }
-            WarmedPiece::NoRoom => Ok(false),
-            // The servers still have it in their log.
-            WarmedPiece::StoreFailed if piece.segment.is_logged() => Ok(true),
-            WarmedPiece::StoreFailed => Err(FsError::unavailable("a member of the cache group cannot read the store")),
+            // A member does not say why it has failed. This client's own reads wait through an
+            // outage, which must not hold up other fetches, and find a permanent error.
+            drop(permit);
+            self.segments.try_stored(piece, 1).await?;
+            let permit = self.fetches.acquire(PIECE_BYTES).await;
+            self.segments.try_stored(piece, PIECE_BYTES).await?;
+            drop(permit);
+            tokio::time::sleep(pause).await;
+            pause *= 2;
         }
     }
 }

@@ -9,7 +9,7 @@ use futures::future::BoxFuture;
 use pando_segments::{SegmentError, Store};
 use pando_types::SegmentId;
 use pando_types::cache_group::MemberId;
-use pando_types::cache_group::message::PieceRange;
+use pando_types::cache_group::message::{PieceId, PieceRange};
 
 use super::{Membership, Segments, read_blocks};
 use crate::group::read::SegmentRead;
@@ -25,6 +25,12 @@ impl Segments {
     pub(crate) fn enter_group(&self, membership: Membership) {
         self.staging.iter().for_each(|staging| staging.enter_group(&membership.group));
         self.group.get_or_init(|| membership);
+    }
+
+    /// Reads the first bytes of a piece from the store, and drops them.
+    pub(crate) async fn try_stored(&self, piece: PieceId, bytes: u64) -> Result<(), SegmentError> {
+        let end = bytes.try_into().expect("the bytes are within one piece");
+        self.read_stored(PieceRange { piece, start: 0, end, is_near_end: true }).await.map(drop)
     }
 }
 

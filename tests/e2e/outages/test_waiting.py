@@ -5,6 +5,7 @@ import random
 import signal
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import harness
@@ -166,6 +167,22 @@ def test_replacement_brings_new_credentials_to_a_waiting_save(cluster):
     with cluster.mounted() as other:
         assert (other / "model").read_bytes() == DATA * 10
         assert (other / "log").read_text() == "1\n2\n"
+
+
+def test_warming_a_group_waits_for_the_store(cluster):
+    files = cluster.fill(1, 8 * rig.MIB)
+    cluster.member("holder", cache_mib=32)
+    caller = cluster.member("caller", "--cache-take-only")
+    cluster.store.reset(Distance(is_down=True))
+    with ThreadPoolExecutor() as pool:
+        warming = pool.submit(harness.ask, "warm", "--group", caller.point / "file-0")
+        try:
+            wait_for_outage(caller, "store")
+        finally:
+            cluster.store.reset(NEAR)
+        assert warming.result()["bytes"] == 8 * rig.MIB
+    cluster.fetched_mib()
+    assert cluster.epoch(caller, files) == 0
 
 
 def test_restarts_during_an_outage_do_not_count_against_a_waiting_call(cluster):
