@@ -186,6 +186,7 @@ pub const LAYERS: &[Layer] = &[
             "copies report retry",
             "cluster_choice leases precondition recall_handler sent_commit snapshot_inodes",
             "change_record clock fragments held_back holdings known_servers link_rounds previous_session project_presence reply router session snapshot_access",
+            "passed_replies",
             "avoided_servers mount_state outages",
             "boot_clock",
         ],

@@ -61,12 +61,21 @@ struct NextChange {
 
 /// What a successor must know of the answer to a change.
 pub(crate) fn outcome_of(answer: &Result<Response, CallFailure>) -> ChangeOutcome {
+    if let Some(reply) = reply_of(answer) {
+        return ChangeOutcome::of_reply(reply);
+    }
     match answer {
-        Ok(Response::Reply(reply)) => ChangeOutcome::of_reply(reply),
-        Ok(Response::ReplyWithDirectories(answer)) => ChangeOutcome::of_reply(&answer.reply),
         Err(CallFailure::HeldBack { .. } | CallFailure::Cancelled(_)) => ChangeOutcome::NotApplied,
         Err(CallFailure::Error(error)) if error.kind == ErrorKind::User => ChangeOutcome::NotApplied,
         _ => ChangeOutcome::Unknown,
+    }
+}
+
+fn reply_of(answer: &Result<Response, CallFailure>) -> Option<&Reply> {
+    match answer {
+        Ok(Response::Reply(reply)) => Some(reply),
+        Ok(Response::ReplyWithDirectories(answer)) => Some(&answer.reply),
+        _ => None,
     }
 }
 
@@ -192,8 +201,8 @@ impl Calls {
             if let Some(mut sending) = sending {
                 sending.outcome = outcome_of(&answer);
             }
-            if self.commit_terms.is_some() && answer.is_ok() {
-                op.mark_answered();
+            if let Some(reply) = reply_of(&answer).filter(|_| self.commit_terms.is_some()) {
+                op.mark_answered(reply.clone());
             }
             match answer {
                 Ok(Response::Reply(Reply::Refused(errno))) => return Err(FsError::user(errno)),

@@ -26,6 +26,7 @@ use crate::held_back::HeldBackCalls;
 use crate::known_servers::KnownServers;
 use crate::leases::HeldLeases;
 use crate::mount_state::MountState;
+use crate::passed_replies::InheritedReplies;
 use crate::previous_session::SessionFile;
 use crate::project_presence::ProjectPresence;
 use crate::recall_handler::RegisteredHandler;
@@ -70,6 +71,7 @@ pub(crate) struct ClusterConnection {
     pub(crate) opened: BootInstant,
     /// The session of the predecessor, if this process continues it.
     pub(crate) inherited_session: OnceLock<Arc<ClientSession>>,
+    pub(crate) inherited_replies: InheritedReplies,
     pub(crate) unfinished_changes: Mutex<Vec<UnfinishedChange>>,
 }
 
@@ -118,6 +120,7 @@ impl ClusterConnection {
             known_servers,
             opened: BootInstant::now(),
             inherited_session: OnceLock::new(),
+            inherited_replies: InheritedReplies::default(),
             unfinished_changes: Mutex::default(),
         };
         connection.end_crash_loop_in_an_outage();

@@ -21,6 +21,7 @@ pub mod meta;
 #[doc(hidden)]
 pub mod mount_state;
 mod outages;
+mod passed_replies;
 mod precondition;
 mod previous_session;
 mod project_presence;

@@ -102,6 +102,7 @@ pub enum StateKind {
     MergedDirectory = 38,
     TakenName = 39,
     LastSessions = 40,
+    PassedReply = 41,
 }
 
 /// The content of the records of one kind.

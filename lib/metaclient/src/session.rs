@@ -14,12 +14,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use pando_types::limits::SESSION_WINDOW_OPS;
-use pando_types::{FsError, OpId, SegmentId, SessionId, ShardId, SlotId};
+use pando_types::{FsError, OpId, Reply, SegmentId, SessionId, ShardId, SlotId};
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
 use crate::mount_state::{MountState, Saved, StateKind, StateRecord};
+use crate::passed_replies::PassedReply;
 
 /// How long a full window waits for the senders of answered commits to save their replies. A sender
 /// that takes longer may itself be waiting for an op id.
@@ -73,7 +74,9 @@ struct Window {
     next: u64,
     in_progress: BTreeSet<u64>,
     /// The operations in progress that have their replies.
-    answered: BTreeSet<u64>,
+    answered: BTreeMap<u64, Reply>,
+    /// The [`PassedReply`] of each of them that has been parked.
+    passed: BTreeMap<u64, StateRecord>,
     /// See [`PendingOp::park`].
     parked: BTreeSet<u64>,
     /// The predecessor's operations. Its records name them until the take-over has ended.
@@ -173,11 +176,16 @@ impl ClientSession {
             if until == deadline {
                 return Err(FsError::unavailable("too many changes are waiting for the metadata server"));
             }
-            self.change_window(|window| {
-                let answered = std::mem::take(&mut window.answered);
-                window.in_progress.retain(|sequence| !answered.contains(sequence));
-                window.parked.extend(answered);
-            });
+            self.change_window(|window| self.park_answered(window));
+        }
+    }
+
+    fn park_answered(&self, window: &mut Window) {
+        for (sequence, reply) in std::mem::take(&mut window.answered) {
+            let op = OpId { session: self.id, sequence };
+            window.passed.insert(sequence, self.state.add(|| PassedReply { op, reply }));
+            window.in_progress.remove(&sequence);
+            window.parked.insert(sequence);
         }
     }
 
@@ -318,10 +326,10 @@ impl PendingOp {
     }
 
     /// From now on it is parked if it keeps the window full for [`SAVE_TIME_MAX`].
-    pub(crate) fn mark_answered(&self) {
+    pub(crate) fn mark_answered(&self, reply: Reply) {
         let mut window = self.session.lock();
         if window.in_progress.contains(&self.sequence) {
-            window.answered.insert(self.sequence);
+            window.answered.insert(self.sequence, reply);
         }
     }
 
@@ -339,6 +347,7 @@ impl PendingOp {
         self.session.change_window(|window| {
             window.in_progress.remove(&self.sequence);
             window.answered.remove(&self.sequence);
+            window.passed.remove(&self.sequence);
             change_parked(&mut window.parked);
         });
     }
@@ -473,7 +482,7 @@ mod tests {
     async fn sender_of_an_answered_commit_gets_another_op_id_from_a_full_window() {
         let session = ClientSession::new(SessionId(4), &MountState::default());
         let commit = session.try_begin().unwrap();
-        commit.mark_answered();
+        commit.mark_answered(Reply::Done);
         for _ in 1..SESSION_WINDOW_OPS {
             assert_eq!(session.try_begin().unwrap().acked(), 1);
         }

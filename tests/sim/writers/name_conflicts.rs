@@ -10,6 +10,7 @@ use futures::future::join_all;
 use pando_client::OpenMode;
 use pando_types::command::{Create, NewNode, RenameMode};
 use pando_types::delegation::conflict_name;
+use pando_types::limits::SESSION_WINDOW_OPS;
 use pando_types::{Errno, FileKind, InodeId};
 use tokio::time::sleep;
 
@@ -36,6 +37,7 @@ pub async fn run(job: &Job) {
         }
     }
     over_several_deliveries(job).await;
+    with_a_crash_in_a_large_merge(job).await;
     with_another_mode(job).await;
     with_another_owner(job).await;
     with_a_late_rename(job).await;
@@ -204,6 +206,32 @@ async fn over_several_deliveries(job: &Job) {
         let inode = job.observer.client().lookup(other, &name(text)).await.unwrap().inode;
         assert_eq!(read_file(&job.observer, inode).await.unwrap(), content(inode));
     }
+}
+
+/// The merge makes more changes than a session's window holds, so the shard deletes the reply of
+/// the delivery before the file has saved it.
+async fn with_a_crash_in_a_large_merge(job: &Job) {
+    let (machine, top) = cut_off_holder(job, false).await;
+    let own = mkdir(&machine, top, "data").await;
+    for number in 0..SESSION_WINDOW_OPS + 200 {
+        create(&machine, own, &format!("empty-{number}"), NewNode::File).await.unwrap();
+    }
+    let file = write_new(&machine, own, "written").await;
+    let inode = file.inode;
+    let meanwhile = async {
+        sleep(SILENCE).await;
+        let other = mkdir(&job.machines[1], top, "data").await;
+        machine.link.set(LinkState::Up);
+        while job.observer.client().meta().getattr(other).await.unwrap().size < SESSION_WINDOW_OPS + 50 {
+            sleep(Duration::from_millis(50)).await;
+        }
+        machine.crash(Duration::ZERO).await;
+        other
+    };
+    let (closed, other) = futures::join!(file.close(), meanwhile);
+    assert_eq!(closed, Ok(()));
+    assert_eq!(job.observer.client().lookup(other, &name("written")).await.unwrap().inode, inode);
+    assert_eq!(read_file(&job.observer, inode).await.unwrap(), content(inode));
 }
 
 async fn private_directory(machine: &Machine, parent: InodeId, uid: u32) -> InodeId {

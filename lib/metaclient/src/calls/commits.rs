@@ -108,6 +108,9 @@ impl Calls {
     async fn cancel(&self, commit: &SentCommit, deadline: Instant) -> Result<CommitFate, FsError> {
         let CommitId { op, home, sent } = commit.id;
         let connection = &self.connection;
+        if let Some(reply) = connection.inherited_replies.find(op) {
+            return Ok(CommitFate::Answered(reply));
+        }
         // This acknowledges no more than the commit did.
         let acked = op.sequence.saturating_sub(SESSION_WINDOW_OPS - 1);
         let reply = loop {

@@ -86,6 +86,7 @@ impl Meta {
 
     fn inherit_changes(&self) -> Result<(), FsError> {
         let connection = self.connection();
+        connection.inherited_replies.inherit(&connection.state)?;
         for (SavedChange { cause, progress }, record) in connection.state.inherit()? {
             let op = match (&progress, connection.inherited_session.get()) {
                 (ChangeProgress::Sent(sent), Some(session)) => session.resume_op(sent.op),
