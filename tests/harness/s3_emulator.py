@@ -57,6 +57,8 @@ class Distance:
     # Each GET and PUT fails, or each that is signed with this key.
     is_down: bool = False
     expired_key: str = ""
+    # Each PUT that is signed with this key is denied.
+    read_only_key: str = ""
     # One request in `BUSY_EVERY` gets 503 Slow Down.
     is_busy: bool = False
 
@@ -221,13 +223,17 @@ class StoreConnection(BaseHTTPRequestHandler):
     def refuse(self) -> bool:
         """Answers with an error if the store has a fault."""
         distance = self.server.meter.distance
-        is_expired = f"Credential={distance.expired_key}/" in self.headers.get("Authorization", "")
+        signature = self.headers.get("Authorization", "")
+        is_expired = f"Credential={distance.expired_key}/" in signature
+        is_denied = f"Credential={distance.read_only_key}/" in signature and self.command == "PUT"
         is_busy = self.server.meter.is_too_busy()
-        if not distance.is_down and not is_expired and not is_busy:
+        if not (distance.is_down or is_expired or is_denied or is_busy):
             return False
         self.rfile.read(int(self.headers.get("Content-Length", 0)))
         if is_expired:
             self.answer(400, b"<Error><Code>ExpiredToken</Code></Error>")
+        elif is_denied:
+            self.answer(403, b"<Error><Code>AccessDenied</Code></Error>")
         elif is_busy:
             self.answer(503, b"<Error><Code>SlowDown</Code></Error>")
         else:

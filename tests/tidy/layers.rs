@@ -59,7 +59,7 @@ pub const LAYERS: &[Layer] = &[
             "abandoned",
             "copies keeper retry socket",
             "daemon processes questions ready target",
-            "fstab keeper_link limits reservation settings staging",
+            "fstab keeper_link limits reservation rights settings staging",
         ],
     },
     Layer {

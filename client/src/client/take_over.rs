@@ -4,15 +4,20 @@
 //! Invariant: no shard is polled before the open files and the locks are known again.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 use pando_metaclient::change_record::{ChangeCause, ChangeOutcome, ChangeRecord, InheritedChange};
 use pando_metaclient::mount_state::MountState;
+use pando_segments::SegmentError;
 use pando_types::{FsError, Reply};
 
 use super::Client;
 use crate::file::handle::HandleId;
 use crate::file::take_over::{InheritedHandle, StoredFiles};
+
+/// A slow store must not delay the start of a mount for longer.
+const WRITE_CHECK_TIME_MAX: Duration = Duration::from_secs(3);
 
 #[doc(hidden)]
 impl Client {
@@ -28,6 +33,18 @@ impl Client {
     /// Whether the object store has answered this client, as far as that is checked at the start.
     pub fn has_reached_store(&self) -> bool {
         !self.shared.store.is_unchecked()
+    }
+
+    /// Tries a write to a bucket, and returns its answer if it denies the permission.
+    pub async fn denied_write(&self) -> Option<String> {
+        let store = &self.shared.store;
+        if !store.is_bucket() || store.is_unchecked() {
+            return None;
+        }
+        match tokio::time::timeout(WRITE_CHECK_TIME_MAX, store.check_write()).await {
+            Ok(Err(error @ SegmentError::Forbidden { .. })) => Some(error.to_string()),
+            _ => None,
+        }
     }
 
     /// Whether the predecessor's session still existed.

@@ -18,6 +18,7 @@ pub mod remount;
 pub mod replace;
 mod reservation;
 pub mod retry;
+pub mod rights;
 pub mod serve;
 pub mod settings;
 mod socket;

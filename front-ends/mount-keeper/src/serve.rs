@@ -23,6 +23,7 @@ use crate::questions::MountCredentials;
 use crate::ready::ReadyMessage;
 use crate::reservation::MountReservation;
 use crate::retry::MountRetry;
+use crate::rights::{CertificateOrigin, MountRights};
 use crate::settings::MountSettings;
 use crate::target::MountTarget;
 use crate::worker::{self, FixedSettings, Inheritance, Succession};
@@ -104,10 +105,16 @@ impl MountRun<'_> {
     }
 
     /// Tries certificates, servers and store, without the folders that the running worker holds.
-    pub async fn check(&self, succession: &Succession) -> anyhow::Result<()> {
+    pub async fn check(&self, succession: &Succession, certificate: CertificateOrigin) -> anyhow::Result<()> {
         let config = ClientConfig { tls: self.source.tls.clone(), ..ClientConfig::default() };
         let client = Client::connect_as(&self.source.address, config, self.source.tenant.clone()).await;
-        succession.check(&client.map_err(|error| anyhow!(error.detail))?, &self.options()).await
+        let client = client.map_err(|error| anyhow!(error.detail))?;
+        succession.check(&client, &self.options()).await?;
+        succession.rights().check_successor(&self.probe_rights(&client).await, certificate)
+    }
+
+    async fn probe_rights(&self, client: &Client) -> MountRights {
+        MountRights::probe(client, self.source.tls.as_ref(), &self.settings.options).await
     }
 
     /// Connects, mounts or takes over, serves, unmounts, and stores the remaining data.
@@ -172,14 +179,23 @@ impl MountRun<'_> {
         let served = async {
             let cluster = client.cluster_id().await?;
             self.join_cache_group(&client).await?;
+            let rights = self.probe_rights(&client).await;
+            let warning = rights.warning();
             let mounted = pando_client_fuse::mount(client.clone(), path, self.options()).await?;
             let announce = async {
                 wait_for_answer(path).await?;
                 client.set_outage_timeout(self.settings.outage_timeout);
-                worker::report_mounted(&client, &mounted, cluster, settings)?;
-                mounted.warnings().iter().for_each(|warning| output::report(&format!("warning: {warning}")));
+                worker::report_mounted(&client, &mounted, cluster, settings, rights)?;
+                for warning in mounted.warnings().iter().chain(&warning) {
+                    output::report(&format!("warning: {warning}"));
+                }
                 drop(reservation);
-                announce(self.settings, self.ready).map(|()| made.keep())
+                announce(self.settings, self.ready)?;
+                made.keep();
+                if let Some(warning) = warning.filter(|_| self.settings.is_daemon) {
+                    tracing::warn!(target: LOG_TARGET, "{warning}");
+                }
+                Ok(())
             };
             self.serve_mounted(&client, &mounted, announce, stop, on_mounted).await
         };

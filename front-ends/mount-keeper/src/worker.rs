@@ -24,6 +24,7 @@ use crate::keeper_link::channel::MessageChannel;
 use crate::keeper_link::{
     self, DESCRIPTOR_VARIABLE, IS_TAKING_OVER, KEEPER, KeeperOrder, MOUNT_LOCK, MountDescription, WorkerReport,
 };
+use crate::rights::MountRights;
 use crate::settings::MountSettings;
 use crate::target::MountTarget;
 
@@ -41,6 +42,8 @@ struct MountDetails {
     /// The top of the file system, or of the tenant.
     top: InodeId,
     connection: KernelConnection,
+    #[serde(default)]
+    rights: MountRights,
 }
 
 /// A mount that this process is to continue.
@@ -137,6 +140,11 @@ impl Succession {
         Ok(self.details.connection.check(client, options).await?)
     }
 
+    /// Those of the mount's first worker.
+    pub(crate) fn rights(&self) -> &MountRights {
+        &self.details.rights
+    }
+
     /// Waits until the predecessor has ended.
     pub fn inherit(self) -> anyhow::Result<Inheritance> {
         if let Some(log) = &self.log {
@@ -171,10 +179,12 @@ pub fn report_mounted(
     mounted: &Mounted,
     cluster: String,
     settings: FixedSettings,
+    rights: MountRights,
 ) -> anyhow::Result<()> {
     let connection = mounted.connection().clone();
     let device_number = connection.device_number.clone().unwrap_or_default();
-    let details = MountDetails { state_version: mount_state::VERSION.number, settings, top: client.root(), connection };
+    let state_version = mount_state::VERSION.number;
+    let details = MountDetails { state_version, settings, top: client.root(), connection, rights };
     let details = serde_json::to_value(details)?;
     let description = MountDescription { point: mounted.mountpoint().into(), device_number, cluster, details };
     let state = client.mount_state().file().expect("a worker saves its state");

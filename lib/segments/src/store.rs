@@ -73,6 +73,7 @@ use crate::format::{self, SegmentOwner};
 const DISTANCE_VARIABLE: &str = "PANDO_STORE_DISTANCE";
 /// Begins the name of the object that [`Store::check`] writes and deletes.
 const PROBE_PREFIX: &str = "probe-";
+const PROBE_CONTENT: &[u8] = b"written by a check of pando; may be deleted";
 
 /// Where a cluster's segments are. Credentials are never part of it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -194,9 +195,8 @@ impl Store {
     /// within seconds, because a person is waiting.
     pub async fn check(&self) -> Result<(), SegmentError> {
         let objects = self.objects().interactive();
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
-        let probe = self.cluster.clone().join(format!("{PROBE_PREFIX}{:x}-{now:x}", std::process::id()));
-        let content = Bytes::from_static(b"written by a check of pando; may be deleted");
+        let probe = self.new_probe_key();
+        let content = Bytes::from_static(PROBE_CONTENT);
         // List first, because some servers create a missing bucket on a write. The prefix is new,
         // so a versioned bucket has no delete markers to skip.
         objects.list(probe.clone()).next().await.transpose().map_err(|failure| objects.to_error(failure))?;
@@ -216,6 +216,23 @@ impl Store {
             true => Ok(()),
             false => Err(objects.failed("a probe came back with other bytes", false)),
         }
+    }
+
+    /// Checks that the store takes a write, using a temporary object. If that cannot be deleted,
+    /// [`Store::sweep_probes`] removes it.
+    #[doc(hidden)]
+    pub async fn check_write(&self) -> Result<(), SegmentError> {
+        let objects = self.objects().interactive();
+        let probe = self.new_probe_key();
+        let content = Bytes::from_static(PROBE_CONTENT);
+        objects.put(&probe, vec![content]).await.map_err(|failure| objects.to_error(failure))?;
+        objects.delete(&probe).await.ok();
+        Ok(())
+    }
+
+    fn new_probe_key(&self) -> Path {
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
+        self.cluster.clone().join(format!("{PROBE_PREFIX}{:x}-{now:x}", std::process::id()))
     }
 
     /// Durably stores a segment from [`crate::Writer::finish`]. Retries transient errors. The same
