@@ -120,6 +120,8 @@ impl CacheGroup {
             let is_own = peer.process == self.process;
             let result = if is_own {
                 self.obtain(range, role).await.map(|(obtained, _)| obtained)
+            } else if role == AskedAs::FormerOwner {
+                self.ask_blocks(peer, self.request(range, role)).await
             } else {
                 self.ask_owner(peer, self.request(range, role)).await
             };
@@ -128,7 +130,9 @@ impl CacheGroup {
                     self.counters.count_read(&obtained, is_own);
                     return Some(obtained);
                 }
-                Err(NoBlocks::StoreFailed) => return None,
+                Err(_) if role == AskedAs::FormerOwner => return None,
+                // The next in rank may have been warmed in its place.
+                Err(NoBlocks::StoreFailed) => role = AskedAs::FormerOwner,
                 Err(NoBlocks::Declined) => role = AskedAs::Second,
                 Err(NoBlocks::Silent | NoBlocks::Damaged) => {}
             }

@@ -69,8 +69,9 @@ fn warm_in_group(worker: &WalkWorker, path: &Path, begun: Instant, pin_seconds: 
     let mut unheld_bytes = 0;
     while offset < size {
         let step = GroupWarmStep { offset, running_ms: begun.elapsed().as_millis() as u64, pin_seconds };
-        let result = attributes::warm_in_group(&file, step)
-            .map_err(|error| io::Error::new(error.kind(), format!("the cache group cannot fetch it: {error}")))?;
+        let result = attributes::warm_in_group(&file, step).map_err(|error| {
+            io::Error::new(error.kind(), format!("the cache group cannot fetch it: {error}; see the mount's log"))
+        })?;
         // The file has shrunk.
         if result.end <= offset {
             break;
