@@ -37,6 +37,12 @@ pub(super) struct Ownership {
 }
 
 impl Ownership {
+    /// Like [`Ownership::claim`], unless this directory is a copy of one whose server still runs.
+    pub async fn claim_at_start(&self, store: &Store, url: &str, pool: &Pool) -> Result<(), ServerError> {
+        self.refuse_running_original(store, url, pool).await?;
+        self.claim(store).await
+    }
+
     /// Fails if the server that has made the mark still runs, and still uses the store at `url`.
     pub async fn refuse_running_original(&self, store: &Store, url: &str, pool: &Pool) -> Result<(), ServerError> {
         let Some(address) = self.stored(store).await?.and_then(|mark| mark.running_at) else { return Ok(()) };

@@ -73,7 +73,7 @@ impl StoreUse {
         address: &str,
     ) -> Result<(StoreUse, Option<ShardMap>), ServerError> {
         let (data, is_fresh) = (&config.data, directory.is_fresh());
-        let (info, opened, joined) = if is_fresh && !config.join.is_empty() {
+        let (info, mut opened, joined) = if is_fresh && !config.join.is_empty() {
             // Open the store first: a node that cannot reach it must not join.
             let (store, info) = open(join::mount_info(pool, config).await?, false).await?;
             let joined = join::join(pool, config, directory, address, &info).await?;
@@ -94,11 +94,14 @@ impl StoreUse {
         }
         match &opened {
             Ok(store) if is_fresh => ownership.take(store).await?,
-            Ok(store) => {
-                ownership.refuse_running_original(store, &info.object_store, pool).await?;
-                ownership.claim(store).await?;
-            }
-            Err(why) => error!("{why}; the server starts without the store, so that it can be told of a move"),
+            Ok(store) => match ownership.claim_at_start(store, &info.object_store, pool).await {
+                Err(ServerError::Store(error)) if may_start_without(config, &error) => opened = Err(error.to_string()),
+                claimed => claimed?,
+            },
+            Err(_) => {}
+        }
+        if let Err(why) = &opened {
+            error!("{why}; the server starts without the store, and uses it once it is back or has been moved");
         }
         directory.persist()?;
         record(data, &info)?;
@@ -186,14 +189,12 @@ impl StoreUse {
     }
 }
 
-/// A store that cannot be found may have moved. The nodes of a cluster must run to agree on the new
-/// one; a single node is started for that purpose.
+/// An outage of the store must not cost a cluster its majority. A store that cannot be found may
+/// also have moved. The nodes must run to agree on the new one; a single node is started for that.
 fn may_start_without(config: &Config, error: &SegmentError) -> bool {
-    use SegmentError::{NoBucket, NoDirectory, OtherBucket, OtherDirectory, Unreachable};
-    let is_absent = matches!(
-        error,
-        NoDirectory { .. } | OtherDirectory { .. } | NoBucket { .. } | OtherBucket { .. } | Unreachable { .. }
-    );
+    use SegmentError::{NoBucket, OtherBucket, OtherDirectory};
+    let is_absent =
+        error.is_transient() || matches!(error, OtherDirectory { .. } | NoBucket { .. } | OtherBucket { .. });
     config.store_is_optional || (is_absent && last_map::has_other_nodes(&config.data))
 }
 

@@ -13,6 +13,7 @@ import pytest
 from harness.s3_emulator import NEAR, S3_VARIABLES, Distance
 
 from e2e.cache_group import rig
+from e2e.recovery import disaster
 
 DATA = random.Random(1).randbytes(9 << 20)
 # Without a mount's policy, a call would fail after 6 s.
@@ -183,6 +184,33 @@ def test_warming_a_group_waits_for_the_store(cluster):
         assert warming.result()["bytes"] == 8 * rig.MIB
     cluster.fetched_mib()
     assert cluster.epoch(caller, files) == 0
+
+
+def test_reader_finds_what_was_warmed_in_place_of_an_owner_without_the_store(cluster):
+    files = cluster.fill(16, rig.MIB)
+    point = cluster.folder / "cut-off"
+    cut_off = cluster.mount_at(point, *rig.GROUP, env={"AWS_ACCESS_KEY_ID": "old"})
+    members = [cut_off, cluster.member("holder", cache_mib=64)]
+    caller = cluster.member("caller", "--cache-take-only")
+    rig.wait_for_members([*members, caller], 2)
+    cluster.store.reset(Distance(0, 0, 0, 0, expired_key="old"))
+    harness.run("warm", "--group", caller.point)
+    cluster.store.reset(Distance(0, 0, 0, 0, expired_key="old"))
+    assert {name: rig.read(caller.point / name) for name in files} == files
+    assert cluster.store.counters().gets == 0
+
+
+def test_node_of_several_starts_while_the_store_fails():
+    with disaster.bucket() as store, disaster.cluster_on(store, nodes=3) as cluster:
+        cluster.wait_healthy()
+        server = cluster.servers[3]
+        server.kill()
+        store.meter.reset(Distance(is_down=True))
+        server.start()
+        assert "starts without the store" in server.output()
+        store.meter.reset(NEAR)
+        harness.wait_until("the store", lambda: "the object store is in use" in server.output())
+        cluster.wait_healthy()
 
 
 def test_restarts_during_an_outage_do_not_count_against_a_waiting_call(cluster):
