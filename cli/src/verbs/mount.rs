@@ -157,7 +157,7 @@ fn work(args: &MountArgs, as_json: bool) -> anyhow::Result<ExitCode> {
         log,
     };
     let run = MountRun { settings: &settings, source: mount_source, point: &point, ready: &ready };
-    if let Some(succession) = succession.as_ref().filter(|succession| succession.must_check) {
+    if let Some(succession) = succession.as_mut().filter(|succession| succession.must_check) {
         block_on(run.check(succession, args.certificates.origin()))?;
     }
     let origin = MountOrigin::of(succession, fixed)?;

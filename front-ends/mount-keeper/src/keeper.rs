@@ -255,6 +255,11 @@ impl MountKeeper {
             }
             WorkerReport::ServiceState(state) => systemd::notify(&state),
             WorkerReport::Waiting => self.is_worker_waiting = true,
+            WorkerReport::Rights(rights) => {
+                if let Some(details) = self.mount.as_mut().and_then(|mount| mount.description.details.as_object_mut()) {
+                    details.insert("rights".into(), rights);
+                }
+            }
             WorkerReport::Checked => {}
         }
     }

@@ -58,9 +58,11 @@ pub enum WorkerReport {
     ServiceState(String),
     /// A successor waits for the servers or the store.
     Waiting,
+    /// The rights of a replacement, for [`MountDescription::details`].
+    Rights(serde_json::Value),
 }
 
-/// The facts of a mount that never change.
+/// The facts of a mount. Only the rights in its details ever change.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct MountDescription {
     pub point: OsString,

@@ -8,7 +8,7 @@ use pando_client_fuse::{MountOptions, Restriction};
 use serde::{Deserialize, Serialize};
 
 /// The default restricts no successor. It stands for a worker that has not recorded its rights.
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 pub struct MountRights {
     has_client_certificate: bool,
     may_write: bool,

@@ -105,12 +105,12 @@ impl MountRun<'_> {
     }
 
     /// Tries certificates, servers and store, without the folders that the running worker holds.
-    pub async fn check(&self, succession: &Succession, certificate: CertificateOrigin) -> anyhow::Result<()> {
+    pub async fn check(&self, succession: &mut Succession, certificate: CertificateOrigin) -> anyhow::Result<()> {
         let config = ClientConfig { tls: self.source.tls.clone(), ..ClientConfig::default() };
         let client = Client::connect_as(&self.source.address, config, self.source.tenant.clone()).await;
         let client = client.map_err(|error| anyhow!(error.detail))?;
         succession.check(&client, &self.options()).await?;
-        succession.rights().check_successor(&self.probe_rights(&client).await, certificate)
+        succession.replace_rights(self.probe_rights(&client).await, certificate)
     }
 
     async fn probe_rights(&self, client: &Client) -> MountRights {
@@ -127,10 +127,11 @@ impl MountRun<'_> {
         let (client, served) = match origin {
             MountOrigin::New(settings) => self.serve_new(settings, stop, on_mounted).await?,
             MountOrigin::Inherited(inheritance) => {
+                let rights = inheritance.rights.clone();
                 let (client, mounted) =
                     self.take_over(*inheritance).await.unwrap_or_else(|error| worker::abandon(&error));
                 let announce = async {
-                    worker::report_took_over();
+                    worker::report_took_over(&rights);
                     Ok(())
                 };
                 let served = self.serve_mounted(&client, &mounted, announce, stop, on_mounted).await;
@@ -204,7 +205,7 @@ impl MountRun<'_> {
     }
 
     async fn take_over(&self, inheritance: Inheritance) -> anyhow::Result<(Client, Mounted)> {
-        let Inheritance { mount, cluster, log, cache_need } = inheritance;
+        let Inheritance { mount, cluster, log, cache_need, .. } = inheritance;
         log::serving();
         let config = self.client_config();
         let MountSource { address, tenant, .. } = &self.source;

@@ -24,7 +24,7 @@ use crate::keeper_link::channel::MessageChannel;
 use crate::keeper_link::{
     self, DESCRIPTOR_VARIABLE, IS_TAKING_OVER, KEEPER, KeeperOrder, MOUNT_LOCK, MountDescription, WorkerReport,
 };
-use crate::rights::MountRights;
+use crate::rights::{CertificateOrigin, MountRights};
 use crate::settings::MountSettings;
 use crate::target::MountTarget;
 
@@ -140,9 +140,11 @@ impl Succession {
         Ok(self.details.connection.check(client, options).await?)
     }
 
-    /// Those of the mount's first worker.
-    pub(crate) fn rights(&self) -> &MountRights {
-        &self.details.rights
+    /// Takes the rights of this process, unless they must not replace the running worker's.
+    pub(crate) fn replace_rights(&mut self, rights: MountRights, origin: CertificateOrigin) -> anyhow::Result<()> {
+        self.details.rights.check_successor(&rights, origin)?;
+        self.details.rights = rights;
+        Ok(())
     }
 
     /// Waits until the predecessor has ended.
@@ -161,7 +163,7 @@ impl Succession {
             InheritedMount::open(self.details.connection, device, state, MountRestarts { crashes, replacements })?;
         mount.state.on_outage(|| keeper_link::report(&WorkerReport::Waiting, &[]));
         let cache_need = if self.must_check { CacheNeed::Required } else { CacheNeed::Optional };
-        Ok(Inheritance { mount, cluster: self.mount.cluster, log: self.log, cache_need })
+        Ok(Inheritance { mount, cluster: self.mount.cluster, log: self.log, cache_need, rights: self.details.rights })
     }
 }
 
@@ -171,6 +173,7 @@ pub struct Inheritance {
     pub cluster: String,
     pub log: Option<PathBuf>,
     pub cache_need: CacheNeed,
+    pub rights: MountRights,
 }
 
 /// Gives a new mount to the keeper. From here on it survives this process.
@@ -192,8 +195,10 @@ pub fn report_mounted(
     next_order().map(drop)
 }
 
-pub fn report_took_over() {
+pub fn report_took_over(rights: &MountRights) {
     IS_TAKING_OVER.store(false, Ordering::Relaxed);
+    let rights = serde_json::to_value(rights).expect("the rights are flags");
+    keeper_link::report(&WorkerReport::Rights(rights), &[]);
     keeper_link::report(&WorkerReport::TookOver, &[]);
 }
 

@@ -25,6 +25,10 @@ def test_keys_that_only_read_get_a_warning_and_replace_no_others():
         harness.run(*command, reader.point, env=READER)
         assert (reader.point / "model").read_bytes() == DATA
 
+        harness.run(*command, reader.point, env=S3_VARIABLES)
+        reader.crash()
+        assert "AccessDenied" in harness.attempt(*command, reader.point, env=READER).stderr
+
 
 def test_administrators_certificate_replaces_a_clients_only_by_the_flag(tmp_path):
     harness.run("cert", "ca", tmp_path / "ca")
@@ -41,3 +45,4 @@ def test_administrators_certificate_replaces_a_clients_only_by_the_flag(tmp_path
         harness.run("mount", "--replace", mount.point, env=as_admin)
         harness.run(*command, env=S3_VARIABLES | {"PANDO_TLS": str(tmp_path / "client")})
         harness.run(*command, "--tls", tmp_path / "admin", env=as_admin)
+        harness.run(*command, env=as_admin)
