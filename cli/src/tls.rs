@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use pando_client::{Tls, TlsFiles};
-use pando_mount_keeper::rights::CertificateOrigin;
 
 /// The `--tls` flag.
 #[derive(Debug, Default, Clone, clap::Args)]
@@ -29,12 +28,6 @@ impl TlsFlag {
 
     pub fn is_given(&self) -> bool {
         self.tls.is_some()
-    }
-
-    pub fn origin(&self) -> CertificateOrigin {
-        let has_flag =
-            std::env::args_os().any(|word| word == "--tls" || word.as_encoded_bytes().starts_with(b"--tls="));
-        if self.is_given() && !has_flag { CertificateOrigin::Environment } else { CertificateOrigin::Stated }
     }
 
     /// The absolute path of the directory.

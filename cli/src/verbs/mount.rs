@@ -8,6 +8,7 @@ use pando_client::{CacheGroupConfig, TenantName, Tls};
 use pando_mount_keeper::keeper_link::main_pid;
 use pando_mount_keeper::ready::{ReadyMessage, program};
 use pando_mount_keeper::replace::{ReplaceOptions, replace};
+use pando_mount_keeper::rights::CertificateOrigin;
 use pando_mount_keeper::serve::{MountOrigin, MountRun, MountSource};
 use pando_mount_keeper::worker::{self, FixedSettings};
 use pando_mount_keeper::{daemon, keeper, processes};
@@ -99,6 +100,11 @@ pub(super) fn stated_tenant(stated: Option<&TenantName>, tls: Option<&Tls>) -> a
     }
 }
 
+fn certificate_origin(certificates: &TlsFlag) -> CertificateOrigin {
+    let has_flag = std::env::args_os().any(|word| word == "--tls" || word.as_encoded_bytes().starts_with(b"--tls="));
+    if certificates.is_given() && !has_flag { CertificateOrigin::Environment } else { CertificateOrigin::Stated }
+}
+
 pub fn run(args: &MountArgs, as_json: bool) -> anyhow::Result<ExitCode> {
     if worker::is_worker() {
         return work(args, as_json);
@@ -158,7 +164,7 @@ fn work(args: &MountArgs, as_json: bool) -> anyhow::Result<ExitCode> {
     };
     let run = MountRun { settings: &settings, source: mount_source, point: &point, ready: &ready };
     if let Some(succession) = succession.as_mut().filter(|succession| succession.must_check) {
-        block_on(run.check(succession, args.certificates.origin()))?;
+        block_on(run.check(succession, certificate_origin(&args.certificates)))?;
     }
     let origin = MountOrigin::of(succession, fixed)?;
     block_on(async {
