@@ -44,6 +44,7 @@ use pando_types::{Attr, Errno, FileName, FsError, InodeId, XattrName};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+pub use self::take_over::WriteAccess;
 use crate::cache::recent::Recent;
 pub use crate::file::Usage;
 use crate::file::handle::{HandleId, OpenMode, Opened};

@@ -35,6 +35,8 @@ pub mod user_client;
 pub mod user_view;
 
 pub use cache::local::{LocalCache, LocalCopy};
+#[doc(hidden)]
+pub use client::WriteAccess;
 pub use client::{CacheNeed, Client, ClientConfig, DirectorySpace, Space, Usage};
 pub use file::BUFFER_BYTES_MIN;
 #[doc(hidden)]

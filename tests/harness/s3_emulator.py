@@ -57,6 +57,8 @@ class Distance:
     # Each GET and PUT fails, or each that is signed with this key.
     is_down: bool = False
     expired_key: str = ""
+    # Each PUT fails.
+    refuses_puts: bool = False
     # Each PUT that is signed with this key is denied.
     read_only_key: str = ""
     # One request in `BUSY_EVERY` gets 503 Slow Down.
@@ -227,7 +229,8 @@ class StoreConnection(BaseHTTPRequestHandler):
         is_expired = f"Credential={distance.expired_key}/" in signature
         is_denied = f"Credential={distance.read_only_key}/" in signature and self.command == "PUT"
         is_busy = self.server.meter.is_too_busy()
-        if not (distance.is_down or is_expired or is_denied or is_busy):
+        is_down = distance.is_down or (distance.refuses_puts and self.command == "PUT")
+        if not (is_down or is_expired or is_denied or is_busy):
             return False
         self.rfile.read(int(self.headers.get("Content-Length", 0)))
         if is_expired:

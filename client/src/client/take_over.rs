@@ -16,8 +16,17 @@ use super::Client;
 use crate::file::handle::HandleId;
 use crate::file::take_over::{InheritedHandle, StoredFiles};
 
-/// A slow store must not delay the start of a mount for longer.
-const WRITE_CHECK_TIME_MAX: Duration = Duration::from_secs(3);
+/// Whether the store lets a client's credentials write.
+#[doc(hidden)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum WriteAccess {
+    Granted,
+    /// With the store's answer.
+    Denied(String),
+    /// The store has failed, or has not answered in time.
+    #[default]
+    Unknown,
+}
 
 #[doc(hidden)]
 impl Client {
@@ -35,15 +44,19 @@ impl Client {
         !self.shared.store.is_unchecked()
     }
 
-    /// Tries a write to a bucket, and returns its answer if it denies the permission.
-    pub async fn denied_write(&self) -> Option<String> {
+    /// Tries a write, if the store is a bucket.
+    pub async fn check_write(&self, time_max: Duration) -> WriteAccess {
         let store = &self.shared.store;
-        if !store.is_bucket() || store.is_unchecked() {
-            return None;
+        if !store.is_bucket() {
+            return WriteAccess::Granted;
         }
-        match tokio::time::timeout(WRITE_CHECK_TIME_MAX, store.check_write()).await {
-            Ok(Err(error @ SegmentError::Forbidden { .. })) => Some(error.to_string()),
-            _ => None,
+        if store.is_unchecked() {
+            return WriteAccess::Unknown;
+        }
+        match tokio::time::timeout(time_max, store.check_write()).await {
+            Ok(Ok(()) | Err(SegmentError::Full { .. })) => WriteAccess::Granted,
+            Ok(Err(error @ SegmentError::Forbidden { .. })) => WriteAccess::Denied(error.to_string()),
+            Ok(Err(_)) | Err(_) => WriteAccess::Unknown,
         }
     }
 

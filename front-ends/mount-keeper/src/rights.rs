@@ -2,8 +2,10 @@
 //!
 //! Invariant: a replacement does not by accident raise the first, or lower the second.
 
+use std::time::Duration;
+
 use anyhow::{bail, ensure};
-use pando_client::{Client, Role, Tls};
+use pando_client::{Client, Role, Tls, WriteAccess};
 use pando_client_fuse::{MountOptions, Restriction};
 use serde::{Deserialize, Serialize};
 
@@ -12,8 +14,9 @@ use serde::{Deserialize, Serialize};
 pub struct MountRights {
     has_client_certificate: bool,
     may_write: bool,
+    /// What this process has found out.
     #[serde(skip)]
-    denied_write: Option<String>,
+    access: WriteAccess,
 }
 
 /// Where the user has named the certificate.
@@ -26,18 +29,23 @@ pub enum CertificateOrigin {
 
 impl MountRights {
     /// Tries a write to the store, unless the mount is read-only.
-    pub(crate) async fn probe(client: &Client, tls: Option<&Tls>, options: &MountOptions) -> MountRights {
+    pub(crate) async fn probe(
+        client: &Client,
+        tls: Option<&Tls>,
+        options: &MountOptions,
+        time_max: Duration,
+    ) -> MountRights {
         let is_writable = !options.restrictions.contains(&Restriction::ReadOnly);
-        let denied_write = if is_writable { client.denied_write().await } else { None };
+        let access = if is_writable { client.check_write(time_max).await } else { WriteAccess::Unknown };
         MountRights {
             has_client_certificate: tls.is_some_and(|tls| tls.role() == Role::Client),
-            may_write: is_writable && denied_write.is_none(),
-            denied_write,
+            may_write: is_writable && !matches!(access, WriteAccess::Denied(_)),
+            access,
         }
     }
 
     pub(crate) fn warning(&self) -> Option<String> {
-        let denial = self.denied_write.as_ref()?;
+        let WriteAccess::Denied(denial) = &self.access else { return None };
         Some(format!("saving files will fail, so mount with -o ro or with other credentials: {denial}"))
     }
 
@@ -48,8 +56,9 @@ impl MountRights {
             !gains_role || origin == CertificateOrigin::Stated,
             "PANDO_TLS would give it more than its client's certificate allows; name the certificate with --tls"
         );
-        match &successor.denied_write {
-            Some(denial) if self.may_write => bail!("it could not save files any more: {denial}"),
+        match &successor.access {
+            WriteAccess::Denied(denial) if self.may_write => bail!("it could not save files any more: {denial}"),
+            WriteAccess::Unknown if self.may_write => bail!("the object store takes no write now; try again later"),
             _ => Ok(()),
         }
     }

@@ -33,6 +33,10 @@ const LOG_TARGET: &str = "pando::mounting::serve";
 
 /// Time limit for the first answer of a new mount.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(20);
+/// Time limits for the test write of a new mount, which starts without an answer too, and for that
+/// of a replacement, which needs one.
+const FIRST_WRITE_TIME_MAX: Duration = Duration::from_secs(3);
+const REPLACING_WRITE_TIME_MAX: Duration = Duration::from_secs(20);
 /// Grace period for processes with open files. Service managers may kill after about 10 s.
 const UNMOUNT_TIME_MAX: Duration = Duration::from_secs(4);
 /// The client itself learns of an eviction only within seconds.
@@ -110,11 +114,11 @@ impl MountRun<'_> {
         let client = Client::connect_as(&self.source.address, config, self.source.tenant.clone()).await;
         let client = client.map_err(|error| anyhow!(error.detail))?;
         succession.check(&client, &self.options()).await?;
-        succession.replace_rights(self.probe_rights(&client).await, certificate)
+        succession.replace_rights(self.probe_rights(&client, REPLACING_WRITE_TIME_MAX).await, certificate)
     }
 
-    async fn probe_rights(&self, client: &Client) -> MountRights {
-        MountRights::probe(client, self.source.tls.as_ref(), &self.settings.options).await
+    async fn probe_rights(&self, client: &Client, time_max: Duration) -> MountRights {
+        MountRights::probe(client, self.source.tls.as_ref(), &self.settings.options, time_max).await
     }
 
     /// Connects, mounts or takes over, serves, unmounts, and stores the remaining data.
@@ -180,7 +184,7 @@ impl MountRun<'_> {
         let served = async {
             let cluster = client.cluster_id().await?;
             self.join_cache_group(&client).await?;
-            let rights = self.probe_rights(&client).await;
+            let rights = self.probe_rights(&client, FIRST_WRITE_TIME_MAX).await;
             let warning = rights.warning();
             let mounted = pando_client_fuse::mount(client.clone(), path, self.options()).await?;
             let announce = async {

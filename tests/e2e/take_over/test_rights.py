@@ -30,6 +30,17 @@ def test_keys_that_only_read_get_a_warning_and_replace_no_others():
         assert "AccessDenied" in harness.attempt(*command, reader.point, env=READER).stderr
 
 
+def test_replacement_needs_the_answer_to_its_test_write():
+    with rig.started() as cluster:
+        mount = cluster.mount_service()
+        command = ("mount", "--replace", cluster.address, mount.point)
+        cluster.store.reset(Distance(0, 0, 0, 0, refuses_puts=True))
+        refused = harness.attempt(*command, env=READER)
+        assert refused.returncode == 1 and "takes no write now" in refused.stderr
+        cluster.store.reset(Distance(0, 4.9, 0, 0))
+        harness.run(*command, env=S3_VARIABLES)
+
+
 def test_administrators_certificate_replaces_a_clients_only_by_the_flag(tmp_path):
     harness.run("cert", "ca", tmp_path / "ca")
     for role in ("node", "admin", "client"):
