@@ -1,7 +1,7 @@
 """A replacement neither gains a certificate's rights nor loses the store's by accident."""
 
 import harness
-from harness.s3_emulator import S3_VARIABLES, Distance
+from harness.s3_emulator import NEAR, S3_VARIABLES, Distance
 
 from e2e.cache_group import rig
 
@@ -37,7 +37,7 @@ def test_replacement_needs_the_answer_to_its_test_write():
         cluster.store.reset(Distance(0, 0, 0, 0, refuses_puts=True))
         refused = harness.attempt(*command, env=READER)
         assert refused.returncode == 1 and "takes no write now" in refused.stderr
-        cluster.store.reset(Distance(0, 4.9, 0, 0))
+        cluster.store.reset(NEAR)
         harness.run(*command, env=S3_VARIABLES)
 
 
