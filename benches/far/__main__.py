@@ -120,7 +120,7 @@ class SystemRun:
         self.figures: dict[str, list[Figure]] = {}
         self.has_failed = False
 
-    def _advance(self, load: str) -> Iterator[Store]:
+    def advance(self, load: str) -> Iterator[Store]:
         """Runs a load, and yields its store when it waits for uploads."""
         folder = self.folder / f"{self.name}-{load}"
         folder.mkdir()
@@ -142,13 +142,17 @@ class SystemRun:
             self.has_failed = True
             print(f"far: {load} failed on {self.name}: {traceback.format_exc()}", file=sys.stderr)
 
-    def measure(self, loads: list[str]) -> list[Figure]:
-        runs = [self._advance(load) for load in loads]
-        waiting = [store for run in runs if (store := next(run, None))]
-        wait_quiet(waiting, QUIET_SECONDS)
-        for run in runs:
-            assert next(run, None) is None, "a load waits for uploads only once"
+    def all_figures(self) -> list[Figure]:
         return [figure for own in self.figures.values() for figure in own]
+
+
+def measure(runs: list[SystemRun], loads: list[str]) -> None:
+    """The systems take turns in each load, because the speed of a shared machine drifts."""
+    turns = [run.advance(load) for load in loads for run in runs]
+    waiting = [store for turn in turns if (store := next(turn, None))]
+    wait_quiet(waiting, QUIET_SECONDS)
+    for turn in turns:
+        assert next(turn, None) is None, "a load waits for uploads only once"
 
 
 def trust_new_certificate(path: Path) -> None:
@@ -169,7 +173,8 @@ def execute(args: argparse.Namespace) -> bool:
     loads = [load for load in LOADS if load in args.only]
     trust_new_certificate(args.inside / CERTIFICATE_FILE)
     runs = [SystemRun(name, args.inside) for name in args.systems if name in SYSTEMS]
-    figures = {SYSTEMS[run.name].name: run.measure(loads) for run in runs}
+    measure(runs, loads)
+    figures = {SYSTEMS[run.name].name: run.all_figures() for run in runs}
     mounted = list(figures)
     if STREAMER in args.systems and "pretrained" in loads:
         python = (args.inside / STREAMER).readlink()

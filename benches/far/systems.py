@@ -5,6 +5,7 @@ default flags, except for those that a load asks for.
 """
 
 import itertools
+import mmap
 import socket
 import time
 from abc import ABC, abstractmethod
@@ -21,6 +22,13 @@ from harness.sandbox import tool
 
 # Read-ahead has ended when the store has had no request for this long.
 READ_AHEAD_SECONDS = 0.2
+# The largest buffers of a load, and its checkpoint in the stand-in.
+TOUCHED_BYTES = 3 << 30
+
+
+def _touch_free_memory() -> None:
+    """A virtual machine may return free memory to its host, and is then slow to use it again."""
+    mmap.mmap(-1, TOUCHED_BYTES, flags=mmap.MAP_PRIVATE | mmap.MAP_POPULATE).close()
 
 
 @dataclass
@@ -97,6 +105,7 @@ class System(ABC):
     def measured(self, distance: Distance = FAR) -> Iterator[Cost]:
         """Measures work on the newest mount. Its counts include read-ahead that ends later."""
         cost = Cost()
+        _touch_free_memory()
         self.store.reset(distance)
         cpu_before = cpu_seconds(self._mount_pid)
         threads_before = thread_cpu_seconds(self._mount_pid)
