@@ -223,6 +223,18 @@ async fn load_of_one_shard_fetches_the_following_ones_once() {
 }
 
 #[tokio::test]
+async fn shard_that_fewer_users_may_read_is_not_prefetched() {
+    let setup = far_setup(64 * MIB).await;
+    let data = write_model(&setup).await;
+    setup.server.set_mode(InodeId(3), 0o600);
+    let reader = model_reader(&setup, 512 * MIB);
+    begin_load(&reader, &data).await;
+    eventually("two shards are fetched", async || fetched_mib(&reader) >= 48 && reader.fetches.running() == 0).await;
+    assert!(read_file(&reader, 4).await == data);
+    assert_eq!(fetched_mib(&reader), 48);
+}
+
+#[tokio::test]
 async fn model_of_four_times_the_cache_is_fetched_about_once() {
     let setup = far_setup(64 * MIB).await;
     let data = write_model(&setup).await;

@@ -140,6 +140,10 @@ impl FakeServer {
         self.files.lock().unwrap()[&inode].attr.clone()
     }
 
+    pub(crate) fn set_mode(&self, inode: InodeId, mode: u32) {
+        self.files.lock().unwrap().get_mut(&inode).unwrap().attr.mode = mode;
+    }
+
     /// The segments that a file refers to.
     pub(crate) fn segments_of(&self, inode: InodeId) -> HashSet<SegmentId> {
         self.files.lock().unwrap()[&inode].extents.iter().map(|e| e.segment).collect()

@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use futures::future::join_all;
-use pando_types::{FileKind, FileName, InodeId};
+use pando_types::{Attr, FileKind, FileName, InodeId};
 
 use super::ahead::stored_extents;
 use super::file_plan::formats::{FileFormat, HEADER_OFFSET, ShardName, other_shards, shard_count};
@@ -23,6 +23,7 @@ use super::plan_table::SharedPlan;
 use crate::file::Files;
 use crate::file::handle::{HandleId, ReadCaches};
 use crate::file::open_file::{OpenFile, OtherShard};
+use crate::file::state::FileState;
 use crate::memory::budget::Purpose;
 
 /// The most shards that a plan looks ahead.
@@ -207,6 +208,9 @@ impl Files {
         if attr.kind != FileKind::File || self.is_ahead(attr.inode) {
             return None;
         }
+        if !has_same_readers(&attr, &file.query(FileState::attr)) {
+            return None;
+        }
         let page = match self.metadata.cached_content(attr.inode, false).await.ok()? {
             Some(page) => page,
             None => self.metadata.content(attr.inode, 0).await.ok()?,
@@ -215,4 +219,15 @@ impl Files {
         file.with(|state| state.insert_page(0, &page));
         Some(file)
     }
+}
+
+/// Whether the modes let all readers of an open file read its sibling too. A plan serves all users
+/// of the mount, so it cannot ask for the rights of one.
+fn has_same_readers(sibling: &Attr, open: &Attr) -> bool {
+    const ALL_READ: u32 = 0o444;
+    const OWNER_READS: u32 = 0o400;
+    let has_same_owner = sibling.uid == open.uid;
+    let has_same_group = sibling.gid == open.gid || open.mode & ALL_READ == OWNER_READS;
+    let has_same_bits = open.mode & ALL_READ & !sibling.mode == 0;
+    sibling.mode & ALL_READ == ALL_READ || has_same_owner && has_same_group && has_same_bits
 }
