@@ -5,7 +5,7 @@
 //! - Only their owner can enter the folders, because segments hold content of files of all users.
 
 use std::fs::{self, DirBuilder, File};
-use std::io::{self, IoSlice, Write};
+use std::io::{self, IoSlice, IoSliceMut, Write};
 use std::ops::Range;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
@@ -14,6 +14,8 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use object_store::local::LocalFileSystem;
 use rustix::buffer::spare_capacity;
+use rustix::fs::{CWD, Mode, OFlags, ResolveFlags};
+use rustix::io::ReadWriteFlags;
 
 use super::chunk_buffer::ChunkBuffer;
 use super::classify::classify_io;
@@ -27,6 +29,8 @@ const JOINED_BYTES_MAX: usize = 64 << 10;
 
 /// The magic numbers of NFS, CIFS, SMB2, 9p and FUSE, from statfs(2).
 const SHARED_FILE_SYSTEMS: [u32; 5] = [0x6969, 0xff53_4d42, 0xfe53_4d42, 0x0102_1997, 0x6573_5546];
+/// Those of ext4, XFS and Btrfs, which open a cached name without waiting for anything.
+const DISK_FILE_SYSTEMS: [u32; 3] = [0xef53, 0x5846_5342, 0x9123_683e];
 
 /// Opens the store in `root`, and creates the cluster's folders.
 pub(super) fn open(root: &Path, cluster: &str) -> Result<LocalFileSystem, SegmentError> {
@@ -136,7 +140,16 @@ fn next_call<'a>(slices: &'a [IoSlice<'a>]) -> &'a [IoSlice<'a>] {
 
 /// Whether other machines may change the directory without this kernel's caches noticing.
 pub(super) fn is_shared(root: &Path) -> bool {
-    nix::sys::statfs::statfs(root).is_ok_and(|found| SHARED_FILE_SYSTEMS.contains(&(found.filesystem_type().0 as u32)))
+    is_on_one_of(root, &SHARED_FILE_SYSTEMS)
+}
+
+/// Whether [`read_cached`] may be used in the directory.
+pub(super) fn is_on_local_disk(root: &Path) -> bool {
+    is_on_one_of(root, &DISK_FILE_SYSTEMS)
+}
+
+fn is_on_one_of(root: &Path, file_systems: &[u32]) -> bool {
+    nix::sys::statfs::statfs(root).is_ok_and(|found| file_systems.contains(&(found.filesystem_type().0 as u32)))
 }
 
 /// Creates a directory. Returns false if it exists already.
@@ -237,9 +250,34 @@ pub fn read_range(file: &File, range: Range<u64>) -> io::Result<Bytes> {
     Ok(bytes.into())
 }
 
+/// Reads a range without blocking, if the kernel has the name and all of the bytes in its caches.
+/// `None` says nothing about the object. Needs Linux 5.12.
+pub(super) fn read_cached(path: &Path, range: Range<u64>) -> Option<Bytes> {
+    // An update of the access time could wait for the journal.
+    let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOATIME | OFlags::NONBLOCK;
+    let file = rustix::fs::openat2(CWD, path, flags, Mode::empty(), ResolveFlags::CACHED).ok()?;
+    let mut bytes = vec![0; (range.end - range.start) as usize];
+    let buffers = &mut [IoSliceMut::new(&mut bytes)];
+    let length = rustix::io::preadv2(file, buffers, range.start, ReadWriteFlags::NOWAIT).ok()?;
+    (length == bytes.len()).then(|| bytes.into())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn cached_read_returns_the_whole_range_or_nothing() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("object");
+        put(&path, &[Bytes::from("0123456789")]).unwrap();
+        if is_on_local_disk(folder.path()) {
+            assert_eq!(read_cached(&path, 2..5).unwrap(), "234");
+        }
+        assert_eq!(read_cached(&path, 8..11), None);
+        fs::remove_file(&path).unwrap();
+        assert_eq!(read_cached(&path, 2..5), None);
+    }
 
     #[test]
     fn put_stores_more_parts_than_one_call_takes_beside_an_unfinished_attempt() {

@@ -45,6 +45,8 @@ const DIRECTORY_SHARED_BYTES_MAX: u64 = 16 * SEGMENT_BYTES_MAX as u64;
 /// A read of a directory from this size on is worth a second hand-over to a blocking thread, which
 /// spares it the zeroing of its buffer.
 const LARGE_READ_BYTES: u64 = 512 << 10;
+/// Copying this much from the page cache takes less time than a hand-over to a blocking thread.
+const CACHED_READ_BYTES_MAX: u64 = 128 << 10;
 
 /// How often the deadline of a running request is recomputed.
 const DEADLINE_INTERVAL: Duration = Duration::from_secs(1);
@@ -84,6 +86,7 @@ pub(crate) struct Objects {
     pub(super) failed_tries: Arc<AtomicU64>,
     /// Set if the store is a directory.
     pub(crate) directory: Option<PathBuf>,
+    is_on_local_disk: bool,
     /// The store's address, for messages.
     pub(crate) name: Arc<str>,
     pub(crate) policy: StoreRetryPolicy,
@@ -112,7 +115,8 @@ impl Objects {
             Some(_) => StoreRetryPolicy::LOCAL,
             None => StoreRetryPolicy::REMOTE,
         };
-        Objects::with_policy(store, directory, name, policy)
+        let is_on_local_disk = directory.as_deref().is_some_and(super::local::is_on_local_disk);
+        Objects { is_on_local_disk, ..Objects::with_policy(store, directory, name, policy) }
     }
 
     pub(super) fn with_policy(
@@ -133,6 +137,7 @@ impl Objects {
             identity_seen: Arc::default(),
             slow_progress: Arc::default(),
             directory,
+            is_on_local_disk: false,
             name: name.into(),
             policy,
             faults: None,
@@ -213,6 +218,9 @@ impl Objects {
         self.call(StoreOperation::Get, wanted, |faults, _| {
             let range = range.clone();
             async move {
+                if let Some(bytes) = self.read_cached(key, range.clone()) {
+                    return whole(damage(&faults, bytes));
+                }
                 let got = match self.store.get_ranges(key, &[range]).await {
                     Ok(got) => got,
                     Err(error) => return Err(self.classify_read(key, &error).await),
@@ -221,6 +229,13 @@ impl Objects {
             }
         })
         .await
+    }
+
+    /// A small range of a local disk, if the page cache has it.
+    fn read_cached(&self, key: &Path, range: Range<u64>) -> Option<Bytes> {
+        let is_worthwhile = self.is_on_local_disk && range.end - range.start <= CACHED_READ_BYTES_MAX;
+        let root = self.directory.as_ref().filter(|_| is_worthwhile)?;
+        super::local::read_cached(&root.join(key.as_ref()), range)
     }
 
     /// Reads the last `bytes` of an object, or all of a shorter one.
