@@ -57,7 +57,7 @@ pub enum SegmentError {
         why: String,
     },
     /// The store rejects the credentials.
-    #[error("the object store {store} does not accept the credentials ({why}); check {}", key_settings(.store))]
+    #[error("the object store {store} does not accept the credentials ({why}); check {}", key_settings(.store, .why))]
     Credentials {
         /// The store's address.
         store: String,
@@ -196,8 +196,14 @@ pub enum SegmentError {
     },
 }
 
-/// Where the credentials for a store come from.
-fn key_settings(store: &str) -> &'static str {
+/// The reason in [`SegmentError::Credentials`] if the store itself has not seen the request.
+pub(crate) const REFUSED_BY_PROXY: &str = "its proxy refuses the user and the password in the proxy's URL";
+
+/// Where the refused credentials come from.
+fn key_settings(store: &str, why: &str) -> &'static str {
+    if why == REFUSED_BY_PROXY {
+        return "AWS_PROXY_URL, HTTPS_PROXY, HTTP_PROXY or ALL_PROXY, and percent-encode special characters there";
+    }
     match store.split_once("://") {
         Some(("gs", _)) => "GOOGLE_APPLICATION_CREDENTIALS, or the login of gcloud",
         Some(("az", _)) => "AZURE_STORAGE_ACCOUNT, and its key, token or identity",

@@ -14,7 +14,7 @@ use object_store::Error as StoreError;
 use object_store::client::{HttpError, HttpErrorKind};
 
 use super::objects::RequestFailure;
-use crate::error::SegmentError;
+use crate::error::{REFUSED_BY_PROXY, SegmentError};
 
 /// Translates the error of a request. `store` is the store's address, for the message.
 pub(super) fn classify(error: &StoreError, store: &str, local: bool) -> RequestFailure {
@@ -193,7 +193,7 @@ fn describe(status: u16, code: Option<&str>) -> String {
 
 /// Like other refused credentials, this fails a start, but a running mount waits.
 fn refused_by_proxy(store: &str) -> RequestFailure {
-    let why = "its proxy refuses the user and the password in the proxy's URL".to_owned();
+    let why = REFUSED_BY_PROXY.to_owned();
     RequestFailure::Other(SegmentError::Credentials { store: store.to_owned(), why })
 }
 
