@@ -204,6 +204,19 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn request_that_waits_for_its_hash_is_not_sent_again() {
+        let hedging = after_usual_requests().await;
+        let progress = TransferProgress::default();
+        progress.note_unsent();
+        let first = async {
+            tokio::time::sleep(Duration::from_secs(2)).await;
+            Ok::<_, ()>("first")
+        };
+        let second = || async { Ok("second") };
+        assert_eq!(hedging.run(RequestClass::Get, &progress, || true, first, second).await, Ok("first"));
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn store_that_often_stalls_gets_at_most_five_percent_more_requests() {
         let hedging = after_usual_requests().await;
         let mut hedged = 0;

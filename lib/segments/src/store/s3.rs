@@ -6,6 +6,7 @@
 //!
 //! Not here: how the store verifies an upload (`s3/upload.rs`).
 
+mod hashing;
 mod keys;
 mod upload;
 

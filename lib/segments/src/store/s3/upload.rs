@@ -7,19 +7,21 @@
 //! Invariant: an upload without a SHA-256 only succeeds if the store has returned its CRC.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::Poll;
 use std::time::Duration;
 
+use futures::FutureExt;
 use object_store::aws::{AmazonS3, AmazonS3Builder, Checksum};
 use object_store::path::Path;
-use object_store::{ObjectStore, PutOptions, PutPayload, Result};
+use object_store::{ObjectStore, PutOptions, PutPayload, PutResult, Result};
 use pando_tasks::MachineLimits;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
+use super::hashing::{HashThreads, Upload};
 use crate::store::classify::{demands_checksum, may_dislike_headers};
 use crate::store::environment::Environment;
 use crate::store::receipt;
+use crate::store::transport::TransferProgress;
 
 const CRC_HEADER: &str = "x-amz-checksum-crc64nvme";
 /// A smaller upload always has a SHA-256, which costs it less than a millisecond.
@@ -47,6 +49,7 @@ pub(super) struct Uploader {
     /// Limits the hashing to half of the cores until the support is known. Otherwise the first
     /// answer would wait for a core until all the buffers of a checkpoint are hashed.
     first_hashes: Semaphore,
+    hash_threads: HashThreads,
 }
 
 impl Uploader {
@@ -54,6 +57,7 @@ impl Uploader {
         let has_algorithm = environment.value("AWS_CHECKSUM_ALGORITHM").is_some();
         let is_chosen = has_algorithm || environment.value("AWS_UNSIGNED_PAYLOAD").is_some();
         let with_crc = builder.clone().with_checksum_algorithm(Checksum::CRC64NVME);
+        let cores = MachineLimits::of_process().cores;
         Ok(Uploader {
             signed: builder.clone().build()?,
             signed_with_header: builder.with_checksum_algorithm(Checksum::SHA256).build()?,
@@ -61,7 +65,8 @@ impl Uploader {
             only_crc: with_crc.with_unsigned_payload(true).build()?,
             needs_header: AtomicBool::new(is_aws && !has_algorithm),
             crc_support: Mutex::new(if is_chosen { CrcSupport::Unused } else { CrcSupport::Unknown }),
-            first_hashes: Semaphore::new(MachineLimits::of_process().cores.div_ceil(2)),
+            first_hashes: Semaphore::new(cores.div_ceil(2)),
+            hash_threads: HashThreads::new(cores),
         })
     }
 
@@ -70,18 +75,14 @@ impl Uploader {
             return self.put_signed(key, payload, options).await;
         }
         let (support, permit) = self.support_and_permit().await;
-        let client = match support {
-            CrcSupport::Unknown => &self.signed_with_crc,
-            CrcSupport::Verified => &self.only_crc,
+        let result = match support {
+            CrcSupport::Unknown => {
+                let upload = self.hash(&self.signed_with_crc, key, payload.clone(), options.clone()).await;
+                drop(permit);
+                upload.await
+            }
+            CrcSupport::Verified => self.only_crc.put_opts(key, payload.clone(), options.clone()).await,
             CrcSupport::Unused => return self.put_signed(key, payload, options).await,
-        };
-        let mut upload = client.put_opts(key, payload.clone(), options.clone());
-        // object_store hashes the payload before its first wait.
-        let first_poll = futures::poll!(&mut upload);
-        drop(permit);
-        let result = match first_poll {
-            Poll::Ready(result) => result,
-            Poll::Pending => upload.await,
         };
         match result {
             Ok(result) if receipt::values(&result, CRC_HEADER).next().is_some() => self.learn(CrcSupport::Verified),
@@ -120,11 +121,25 @@ impl Uploader {
     /// Adds a checksum header once the store has demanded one.
     async fn put_signed(&self, key: &Path, payload: PutPayload, options: PutOptions) -> Result<()> {
         if !self.needs_header.load(Ordering::Relaxed) {
-            match self.signed.put_opts(key, payload.clone(), options.clone()).await {
+            let upload = self.hash(&self.signed, key, payload.clone(), options.clone()).await;
+            match upload.await {
                 Err(error) if demands_checksum(&error) => self.needs_header.store(true, Ordering::Relaxed),
                 done => return done.map(|_| ()),
             }
         }
-        self.signed_with_header.put_opts(key, payload, options).await.map(|_| ())
+        let upload = self.hash(&self.signed_with_header, key, payload, options).await;
+        upload.await.map(|_| ())
+    }
+
+    /// Hashes a large payload on another thread. A small one is hashed when its upload is polled.
+    async fn hash(&self, client: &AmazonS3, key: &Path, payload: PutPayload, options: PutOptions) -> Upload<PutResult> {
+        let is_small = payload.content_length() < CRC_UPLOAD_BYTES_MIN;
+        if let Some(progress) = options.extensions.get::<TransferProgress>() {
+            progress.note_unsent();
+        }
+        let client = client.clone();
+        let key = key.clone();
+        let upload = async move { client.put_opts(&key, payload, options).await }.boxed();
+        if is_small { upload } else { self.hash_threads.start(upload).await }
     }
 }

@@ -27,13 +27,15 @@ pub(in crate::store) struct TransferProgress(Arc<Mutex<Movement>>);
 #[derive(Debug)]
 struct Movement {
     has_moved: bool,
+    is_unsent: bool,
     last: Instant,
     longest_silence: Duration,
 }
 
 impl Default for TransferProgress {
     fn default() -> TransferProgress {
-        let movement = Movement { has_moved: false, last: Instant::now(), longest_silence: Duration::ZERO };
+        let movement =
+            Movement { has_moved: false, is_unsent: false, last: Instant::now(), longest_silence: Duration::ZERO };
         TransferProgress(Arc::new(Mutex::new(movement)))
     }
 }
@@ -46,7 +48,8 @@ impl TransferProgress {
 
     /// The time since bytes have moved, or since the request began.
     pub(in crate::store) fn silence(&self) -> Duration {
-        self.0.lock().last.elapsed()
+        let movement = self.0.lock();
+        if movement.is_unsent { Duration::ZERO } else { movement.last.elapsed() }
     }
 
     /// The longest silence so far, including the present one.
@@ -62,15 +65,21 @@ impl TransferProgress {
     }
 
     /// The time until a request is sent, as for its hash, is no silence of the store.
+    pub(in crate::store) fn note_unsent(&self) {
+        self.0.lock().is_unsent = true;
+    }
+
     pub(super) fn note_sent(&self) {
-        self.0.lock().last = Instant::now();
+        let mut movement = self.0.lock();
+        movement.is_unsent = false;
+        movement.last = Instant::now();
     }
 
     fn report(&self) {
         let mut movement = self.0.lock();
         let now = Instant::now();
         let longest_silence = movement.longest_silence.max(now - movement.last);
-        *movement = Movement { has_moved: true, last: now, longest_silence };
+        *movement = Movement { has_moved: true, is_unsent: false, last: now, longest_silence };
     }
 }
 
