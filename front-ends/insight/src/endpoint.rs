@@ -138,8 +138,7 @@ impl ModelEndpoint {
             return Err(failed("the endpoint is on another machine and has no TLS; use https, or give --allow-http"));
         }
         // Fails only if the process has chosen its provider already.
-        #[expect(deprecated, reason = "ring has no post-quantum key exchange")]
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
         // A redirect could send the rows to a machine that the user has not chosen.
         let mut http = reqwest::Client::builder().redirect(reqwest::redirect::Policy::none());
         http = if is_local { http.no_proxy() } else { http };

@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 use serde::Deserialize;
 use tokio::net::TcpStream;
 use tokio_rustls::rustls::client::Resumption;
-use tokio_rustls::rustls::crypto::ring;
+use tokio_rustls::rustls::crypto::aws_lc_rs;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use tokio_rustls::rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
@@ -214,8 +214,7 @@ fn load(files: &TlsFiles) -> Result<RustlsConfig, TlsError> {
     let (roots, chain, key) = (Arc::new(roots), certificates(&files.cert)?, private_key(&files.key)?);
     let holder = chain.first().and_then(CertificateHolder::of);
     let valid_until = validity::of_chain(&chain).map(|info| info.valid_until);
-    #[expect(deprecated, reason = "ring has no post-quantum key exchange")]
-    let provider = Arc::new(ring::default_provider());
+    let provider = Arc::new(aws_lc_rs::default_provider());
     let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone()).build();
     let verifier = verifier.map_err(|e| unusable(&files.ca, e.to_string()))?;
     let not_ours =

@@ -9,7 +9,7 @@ use pando_types::input::read_text;
 use pando_types::limits::SETTINGS_FILE_BYTES_MAX;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::ServerConfig;
-use tokio_rustls::rustls::crypto::ring;
+use tokio_rustls::rustls::crypto::aws_lc_rs;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
@@ -38,8 +38,7 @@ fn load((chain, key): &(PathBuf, PathBuf)) -> Result<TlsAcceptor, GatewayError> 
         certificates.ok().filter(|all| !all.is_empty()).ok_or_else(|| unusable(chain, &"it has no certificate"))?;
     let secret =
         PrivateKeyDer::from_pem_slice(read(key)?.as_bytes()).map_err(|_| unusable(key, &"it has no private key"))?;
-    #[expect(deprecated, reason = "ring has no post-quantum key exchange")]
-    let provider = Arc::new(ring::default_provider());
+    let provider = Arc::new(aws_lc_rs::default_provider());
     let config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .and_then(|builder| builder.with_no_client_auth().with_single_cert(certificates, secret));

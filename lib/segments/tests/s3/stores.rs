@@ -186,8 +186,7 @@ fn https_mock(folder: &std::path::Path, respond: fn(&str) -> String) -> Mock {
                      -subj /CN=mock -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE";
     let made = Command::new("openssl").args(arguments.split(' ')).current_dir(folder).output();
     assert!(made.expect("openssl is installed").status.success());
-    #[expect(deprecated, reason = "ring has no post-quantum key exchange")]
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let chain = vec![CertificateDer::from_pem_file(folder.join("cert.pem")).unwrap()];
     let key = PrivateKeyDer::from_pem_file(folder.join("key.pem")).unwrap();
     let builder = rustls::ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();

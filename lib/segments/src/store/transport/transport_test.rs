@@ -95,8 +95,7 @@ struct Identity {
 
 impl Identity {
     fn new() -> Identity {
-        #[expect(deprecated, reason = "ring has no post-quantum key exchange")]
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let made = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
         let key = PrivateKeyDer::Pkcs8(made.signing_key.serialize_der().into());
         let builder = ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
@@ -143,6 +142,20 @@ async fn large_responses_arrive_whole_over_tls() {
     for _ in 0..3 {
         assert!(get(&client, &store.url("https")).await.unwrap() == body);
     }
+}
+
+#[tokio::test]
+async fn key_exchange_is_post_quantum_if_the_store_has_that() {
+    let identity = Identity::new();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("https://{}/key", listener.local_addr().unwrap());
+    let client = transport(Route::Https, &[identity.variable()]);
+    let accept = async {
+        let stream = identity.acceptor.accept(listener.accept().await.unwrap().0).await.unwrap();
+        stream.get_ref().1.negotiated_key_exchange_group().unwrap().name()
+    };
+    let (group, _) = tokio::join!(accept, get(&client, &url));
+    assert_eq!(group, rustls::NamedGroup::X25519MLKEM768);
 }
 
 #[tokio::test]
@@ -210,7 +223,9 @@ async fn refused_tunnel_counts_as_refused_credentials() {
     let client = transport(Route::Http, &[("AWS_PROXY_URL", &proxy.address.to_string())]);
     let request = Request::get(proxy.url("https")).body(HttpRequestBody::empty()).unwrap();
     let failure = classify_transport(&client.call(request).await.unwrap_err(), "s3://bucket");
-    assert!(matches!(failure, RequestFailure::Other(SegmentError::Credentials { .. })));
+    let RequestFailure::Other(error @ SegmentError::Credentials { .. }) = failure else { panic!("another failure") };
+    let message = error.to_string();
+    assert!(message.contains("HTTPS_PROXY") && !message.contains("AWS_ACCESS_KEY_ID"), "{message}");
 }
 
 #[tokio::test]

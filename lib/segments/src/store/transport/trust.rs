@@ -24,8 +24,7 @@ pub(super) fn client_config(
     needs_tls: bool,
 ) -> Result<ClientConfig, SegmentError> {
     // Fails only if the process has chosen its provider already.
-    #[expect(deprecated, reason = "ring has no post-quantum key exchange")]
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
     let provider = CryptoProvider::get_default().expect("a provider is installed").clone();
     let builder = ClientConfig::builder_with_provider(provider.clone()).with_safe_default_protocol_versions();
     let builder = builder.expect("the provider has TLS 1.2 and 1.3");
