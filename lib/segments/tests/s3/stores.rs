@@ -165,6 +165,29 @@ async fn large_upload_goes_without_sha_only_while_the_store_returns_its_crc() {
     }
 }
 
+#[test]
+fn only_an_upload_with_a_large_sha_needs_a_blocking_thread() {
+    let bucket = Mock::start(|_| mock::ok("").replacen("\r\n", "\r\nx-amz-checksum-crc64nvme: AAAAAAAAAAA=\r\n", 1));
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().max_blocking_threads(1).build().unwrap();
+    let occupy_the_thread = || {
+        let (release, is_released) = std::sync::mpsc::channel::<()>();
+        runtime.spawn_blocking(move || is_released.recv());
+        release
+    };
+    runtime.block_on(async {
+        let store = open(&bucket.url(), &[]).await.unwrap().with_distance(false);
+        let upload = |number| store.put(id(number), segment(&crate::bytes(1 << 20)));
+        let occupied = occupy_the_thread();
+        let mut with_sha = std::pin::pin!(upload(1));
+        assert!(tokio::time::timeout(Duration::from_secs(1), &mut with_sha).await.is_err());
+        drop(occupied);
+        with_sha.await.unwrap();
+
+        let _occupied = occupy_the_thread();
+        tokio::time::timeout(Duration::from_secs(60), upload(2)).await.unwrap().unwrap();
+    });
+}
+
 #[tokio::test]
 async fn bucket_goes_into_the_host_name_on_request() {
     let bucket =
