@@ -197,7 +197,7 @@ pub enum SegmentError {
 }
 
 /// The reason in [`SegmentError::Credentials`] if the store itself has not seen the request.
-pub(crate) const REFUSED_BY_PROXY: &str = "its proxy refuses the user and the password in the proxy's URL";
+pub(crate) const REFUSED_BY_PROXY: &str = "its proxy demands a valid user and password in the proxy's URL";
 
 /// Where the refused credentials come from.
 fn key_settings(store: &str, why: &str) -> &'static str {

@@ -81,6 +81,9 @@ pub(super) fn is_https(target: &Uri) -> bool {
 /// The error does not quote the text, which may hold a password.
 fn parse_url(name: &'static str, text: &str) -> Result<Url, SegmentError> {
     let parsed = if text.contains("://") { Url::parse(text) } else { Url::parse(&format!("http://{text}")) };
+    if parsed.as_ref().is_ok_and(|url| url.scheme().starts_with("socks")) {
+        return Err(bad_setting(name, "SOCKS is not supported; give an HTTP proxy, or unset the variable"));
+    }
     let usable = parsed.ok().filter(|url| matches!(url.scheme(), "http" | "https"));
     // An `@` after the host shows that the parser has taken a part of the password for the host.
     let usable = usable.filter(|url| !url.path().contains('@') && url.query().is_none() && url.fragment().is_none());
@@ -125,6 +128,12 @@ mod tests {
             assert_eq!(chosen(&[("HTTPS_PROXY", url)], "http://store"), Ok(None));
             assert_eq!(chosen(&[("HTTPS_PROXY", url), ("NO_PROXY", "store")], "https://store"), Ok(None));
         }
+    }
+
+    #[test]
+    fn socks_proxy_is_refused_by_name() {
+        let refusal = chosen(&[("ALL_PROXY", "socks5h://a:secret@b:1080")], "https://store").unwrap_err();
+        assert!(refusal.contains("SOCKS is not supported") && !refusal.contains("secret"), "{refusal}");
     }
 
     #[test]
