@@ -217,8 +217,13 @@ fn load(files: &TlsFiles) -> Result<RustlsConfig, TlsError> {
     let provider = Arc::new(aws_lc_rs::default_provider());
     let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone()).build();
     let verifier = verifier.map_err(|e| unusable(&files.ca, e.to_string()))?;
-    let not_ours =
-        |e: rustls::Error| unusable(&files.key, format!("it does not go with {} ({e})", files.cert.display()));
+    let not_ours = |error: rustls::Error| {
+        let detail = match error {
+            rustls::Error::InconsistentKeys(_) => String::new(),
+            other => format!(" ({other})"),
+        };
+        unusable(&files.key, format!("it does not go with {}{detail}", files.cert.display()))
+    };
 
     let accept = ServerConfig::builder_with_provider(provider.clone()).with_protocol_versions(&[&TLS13]);
     let accept = accept.expect("the provider has TLS 1.3").with_client_cert_verifier(verifier.clone());

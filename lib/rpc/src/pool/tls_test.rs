@@ -239,7 +239,8 @@ fn unusable_pem_file_is_named_without_showing_the_key() {
         refused(&files)
     };
     let other = ca.files("other", spec(Role::Node));
-    assert!(with(&|f| f.key = other.key.clone()).contains("it does not go with"), "another's key");
+    let error = with(&|f| f.key = other.key.clone());
+    assert!(error.contains(&format!("it does not go with {}; ", good.cert.display())), "{error}");
     assert!(with(&|f| f.ca = "/nowhere".into()).contains("cannot read /nowhere"));
     assert!(with(&|f| f.cert = f.key.clone()).contains("holds no certificate"));
     let secret = "-----BEGIN PRIVATE KEY-----\nhunter2!\n-----END";
