@@ -88,7 +88,7 @@ impl ReadAhead {
         raise().map_err(|error| {
             format!(
                 "read-ahead stays at {DEFAULT_READ_AHEAD_KB} KiB (/sys/class/bdi: {}), so large files are read more \
-                 slowly; mount as root, in a container with the host's /sys writable",
+                 slowly; only root can raise it, and in a container only if the host's /sys is writable",
                 error.kind()
             )
         })
