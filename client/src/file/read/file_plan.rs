@@ -96,6 +96,8 @@ struct PlanProgress {
     misses: u32,
     touches: Touches,
     last_run: Range<u64>,
+    /// The latest run before `last_run` that was more than the touch of a tensor.
+    run_before_touch: Range<u64>,
     first_reader: Option<HandleId>,
     is_shared: bool,
 }
@@ -125,6 +127,7 @@ impl Default for PlanProgress {
             misses: 0,
             touches: Touches::default(),
             last_run: 0..0,
+            run_before_touch: 0..0,
             first_reader: None,
             is_shared: false,
         }
@@ -197,15 +200,32 @@ impl FilePlan {
     }
 
     fn look_for_slices(&mut self, earlier_run: &Range<u64>, read: &Range<u64>) {
-        let Some(slices) = self.tensors.as_ref().and_then(|tensors| tensors.slices(earlier_run, read)) else {
-            if self.progress.last_run == *read {
-                self.progress.matches = 0;
+        let Some(tensors) = &self.tensors else { return };
+        let progress = &mut self.progress;
+        let is_new_run = progress.last_run == *read;
+        let follows_touch = touches::is_touch(tensors, earlier_run);
+        if is_new_run && !follows_touch {
+            progress.run_before_touch = earlier_run.clone();
+        }
+        let mut example = earlier_run;
+        let mut slices = tensors.slices(example, read);
+        // With PyTorch, a rank touches the start of each tensor before it reads its slice.
+        if slices.is_none() && is_new_run && follows_touch {
+            example = &progress.run_before_touch;
+            slices = tensors.slices(example, read);
+            if let Some(slices) = &mut slices {
+                slices.merge(&touches::all_reads(tensors, (earlier_run.end - earlier_run.start) / 2));
+            }
+        }
+        let Some(slices) = slices else {
+            if is_new_run && !touches::is_touch(tensors, read) {
+                progress.matches = 0;
             }
             return;
         };
-        self.progress.matches += 1;
-        let is_single_fault = earlier_run.end - earlier_run.start <= KERNEL_READ_BYTES;
-        if is_single_fault && self.progress.matches < MATCHES_OF_FAULTS {
+        progress.matches += 1;
+        let is_single_fault = example.end - example.start <= KERNEL_READ_BYTES;
+        if is_single_fault && progress.matches < MATCHES_OF_FAULTS {
             return;
         }
         // The gaps between dense slices are not worth their requests.

@@ -109,6 +109,32 @@ fn single_rank_gets_its_slice_of_each_tensor_and_little_else() {
 }
 
 #[test]
+fn rank_that_touches_each_tensor_before_its_slice_gets_both() {
+    let touch_requests: [fn(u64) -> Vec<u64>; 3] =
+        [|page| vec![page - MIB / 2], |page| vec![page - MIB, page], |page| vec![page, page - MIB]];
+    for (rank, requests) in (1..7).flat_map(|rank| touch_requests.map(|requests| (rank, requests))) {
+        let (mut reader, tensors) = Reader::of_model(&[32, 112, 64].repeat(30));
+        let mut fetched = RangeSet::default();
+        for (number, tensor) in tensors.iter().enumerate().skip(3) {
+            let length = (tensor.end - tensor.start) / 8;
+            let slice = tensor.start + rank * length..tensor.start + (rank + 1) * length;
+            let is_expected = number >= 5;
+            for start in requests(tensor.start - tensor.start % (4 * KIB)) {
+                assert!(!is_expected || fetched.contains(start, start + MIB), "rank {rank}: {tensor:?}");
+                reader.read(start..start + MIB);
+            }
+            assert!(!is_expected || fetched.contains(slice.start, slice.end), "rank {rank}: {tensor:?}");
+            reader.touch(slice);
+            for range in reader.prefetch(u64::MAX) {
+                fetched.insert(range.start, range.end);
+            }
+        }
+        assert_eq!(reader.plan.progress.scope, PlanScope::Slices);
+        assert!(fetched.bytes() < reader.plan.file_bytes / 4, "rank {rank}: {}", fetched.bytes());
+    }
+}
+
+#[test]
 fn slices_give_way_to_the_whole_file_if_they_are_dense_or_wrong() {
     for (tensor_mibs, misses) in [(2, 0), (64, 4)] {
         let (mut reader, tensors) = Reader::of_model(&[tensor_mibs; 32]);

@@ -40,23 +40,29 @@ impl Touches {
             None if starts_tensor(read.end) => return None,
             None => *self = Touches::default(),
         }
-        (self.count == TOUCHES_MIN).then(|| self.all_reads(tensors))
+        (self.count == TOUCHES_MIN).then(|| all_reads(tensors, self.margin))
     }
 
     /// Whether the last read was for a touch, and so was the one before it.
     pub(super) fn is_continued(&self) -> bool {
         self.is_continued
     }
+}
 
-    fn all_reads(&self, tensors: &Tensors) -> RangeSet {
-        let mut reads = RangeSet::default();
-        let mut cached_end = 0;
-        for page in tensors.starts().map(|start| start - start % PAGE_BYTES) {
-            if page >= cached_end {
-                cached_end = tensors.end().min(page + self.margin);
-                reads.insert(page.saturating_sub(self.margin), cached_end);
-            }
+/// Whether a run can be all that the kernel reads for a touch, or the part before it.
+pub(super) fn is_touch(tensors: &Tensors, run: &Range<u64>) -> bool {
+    run.end - run.start <= 2 * KERNEL_READ_BYTES && tensors.has_start_in(run.start..run.end + PAGE_BYTES)
+}
+
+/// What the kernel reads for the touches of all tensors, with `margin` on each side of a fault.
+pub(super) fn all_reads(tensors: &Tensors, margin: u64) -> RangeSet {
+    let mut reads = RangeSet::default();
+    let mut cached_end = 0;
+    for page in tensors.starts().map(|start| start - start % PAGE_BYTES) {
+        if page >= cached_end {
+            cached_end = tensors.end().min(page + margin);
+            reads.insert(page.saturating_sub(margin), cached_end);
         }
-        reads
     }
+    reads
 }
