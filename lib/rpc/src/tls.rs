@@ -108,7 +108,7 @@ pub enum TlsError {
     #[error("{path} holds a private key and can be read by other users; run: chmod 600 {path}")]
     Exposed { path: PathBuf },
     /// A file has the wrong content, or the key does not match the certificate.
-    #[error("{path} cannot be used: {why}; `pando cert` makes files that can")]
+    #[error("{path} cannot be used: {why}; `pando cert` makes valid files")]
     Unusable { path: PathBuf, why: String },
 }
 

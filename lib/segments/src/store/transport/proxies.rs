@@ -82,7 +82,7 @@ pub(super) fn is_https(target: &Uri) -> bool {
 fn parse_url(name: &'static str, text: &str) -> Result<Url, SegmentError> {
     let parsed = if text.contains("://") { Url::parse(text) } else { Url::parse(&format!("http://{text}")) };
     if parsed.as_ref().is_ok_and(|url| url.scheme().starts_with("socks")) {
-        return Err(bad_setting(name, "SOCKS is not supported; give an HTTP proxy, or unset the variable"));
+        return Err(bad_setting(name, "SOCKS is not supported, only HTTP and HTTPS proxies are"));
     }
     let usable = parsed.ok().filter(|url| matches!(url.scheme(), "http" | "https"));
     // An `@` after the host shows that the parser has taken a part of the password for the host.
