@@ -10,10 +10,11 @@
 //! Invariants:
 //! - A complete copy never changes.
 //! - All copies together stay within the size limit.
+//! - A new version of a file replaces the older ones, except those that were read in a snapshot.
 //! - A failing disk makes reads slower, but does not make them fail.
 //! - Only the owner can enter the folder, because it holds content of files of all users.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::fs::{self, File, Permissions};
 use std::io;
 use std::ops::Range;
@@ -66,9 +67,9 @@ pub(crate) struct DiskCache {
 
 #[derive(Default)]
 struct CacheIndex {
-    entries: HashMap<Owner, CacheEntry>,
+    entries: BTreeMap<ContentId, CacheEntry>,
     /// The entries by their last use, oldest first.
-    order: BTreeMap<u64, Owner>,
+    order: BTreeMap<u64, ContentId>,
     uses: u64,
     /// The disk space of all entries, and what is lent to a cache group.
     bytes: u64,
@@ -83,6 +84,14 @@ struct CacheEntry {
     /// The disk space of this entry.
     bytes: u64,
     cached: Cached,
+    is_in_snapshot: bool,
+}
+
+/// Where a file is read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum View {
+    Live,
+    Snapshot,
 }
 
 /// A complete or a partial copy.
@@ -101,14 +110,14 @@ enum Checked {
 }
 
 /// Identifies immutable content: one version of a file, or a segment.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ContentId {
     owner: Owner,
     version: u64,
     size: u64,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Owner {
     File(InodeId),
     /// A segment that small files share. Its copy always stays partial.
@@ -144,7 +153,7 @@ impl DiskCache {
             match parse(&name).filter(|_| unknown.is_none()) {
                 Some(content) if entry.metadata()?.len() == content.size => {
                     let cached = Cached::Complete { checked: Checked::Never, open: Weak::new() };
-                    index.insert(content, content.disk_bytes(), cached);
+                    index.insert(content, View::Live, content.disk_bytes(), cached);
                 }
                 None if name == incarnation::NAME || name == incarnation::PIECES => {}
                 None if name == "lock" || name.ends_with(".crc") && entry.path().with_extension("").exists() => {}
@@ -198,35 +207,36 @@ impl DiskCache {
 
     /// Whether a range of this content is cached. Opens nothing, and does not count as a use.
     pub(crate) fn has(&self, content: ContentId, range: Range<u64>) -> bool {
-        match self.lock().entries.get(&content.owner).filter(|entry| entry.content == content).map(|e| &e.cached) {
+        match self.lock().entries.get(&content).map(|entry| &entry.cached) {
             Some(Cached::Complete { .. }) => true,
             Some(Cached::Partial { present, .. }) => present.lock().contains(range.start, range.end),
             None => false,
         }
     }
 
-    /// Returns the complete copy of this content. Drops a copy of any other version of the file.
-    pub(crate) fn find(&self, content: ContentId) -> Option<Arc<LocalCopy>> {
+    /// Returns the complete copy of this content. If a live file has none, the copies that its
+    /// present version supersedes are dropped.
+    pub(crate) fn find(&self, content: ContentId, view: View) -> Option<Arc<LocalCopy>> {
         let mut index = self.lock();
-        index.touch(content.owner);
-        let entry = index.entries.get_mut(&content.owner)?;
-        if entry.content == content {
-            let Cached::Complete { open, .. } = &mut entry.cached else { return None };
-            if let Some(copy) = open.upgrade() {
-                return Some(copy);
-            }
-            match ChecksummedFile::open(&self.path(content), content.size) {
-                Ok(pages) => {
-                    let copy = Arc::new(LocalCopy(pages));
-                    *open = Arc::downgrade(&copy);
+        let evicted = match index.touch(content, view).map(|entry| &mut entry.cached) {
+            Some(Cached::Complete { open, .. }) => {
+                if let Some(copy) = open.upgrade() {
                     return Some(copy);
                 }
-                Err(error) if is_shortage(&error) => return None,
-                // The copy was removed or is damaged. The next read starts a new one.
-                Err(_) => {}
+                match ChecksummedFile::open(&self.path(content), content.size) {
+                    Ok(pages) => {
+                        let copy = Arc::new(LocalCopy(pages));
+                        *open = Arc::downgrade(&copy);
+                        return Some(copy);
+                    }
+                    Err(error) if is_shortage(&error) => return None,
+                    // The copy was removed or is damaged. The next read starts a new one.
+                    Err(_) => Vec::from_iter(index.remove(content)),
+                }
             }
-        }
-        let evicted = index.remove(content.owner);
+            None if view == View::Live => index.remove_superseded(content),
+            None | Some(Cached::Partial { .. }) => return None,
+        };
         drop(index);
         self.delete(evicted);
         None
@@ -234,8 +244,8 @@ impl DiskCache {
 
     /// Like [`Self::find`], but only returns a verified copy, which the kernel may read. Starts the
     /// verification if it is due.
-    pub(crate) fn find_checked(self: &Arc<Self>, content: ContentId) -> Option<Arc<LocalCopy>> {
-        let copy = self.find(content)?;
+    pub(crate) fn find_checked(self: &Arc<Self>, content: ContentId, view: View) -> Option<Arc<LocalCopy>> {
+        let copy = self.find(content, view)?;
         let checked = {
             let mut index = self.lock();
             let checked = index.checked(content)?;
@@ -278,10 +288,8 @@ impl DiskCache {
 
     /// Drops a copy that is unreadable or damaged.
     pub(crate) fn forget(&self, content: ContentId, reason: &io::Error) {
-        let mut index = self.lock();
-        if index.entries.get(&content.owner).is_some_and(|entry| entry.content == content) {
-            let evicted = index.remove(content.owner);
-            drop(index);
+        let evicted = self.lock().remove(content);
+        if evicted.is_some() {
             self.delete(evicted);
             tracing::warn!(folder = %self.folder.display(), owner = ?content.owner, %reason, "a damaged copy of a file was dropped from the local cache");
         }
@@ -289,18 +297,12 @@ impl DiskCache {
 
     /// Opens or creates the partial copy of this content. Returns `None` if the copy is complete
     /// already, or if the content cannot be cached.
-    pub(crate) fn begin(&self, content: ContentId, admission: Admission) -> Option<Arc<PartialCopy>> {
+    pub(crate) fn begin(&self, content: ContentId, view: View, admission: Admission) -> Option<Arc<PartialCopy>> {
         if content.size < COPY_BYTES_MIN || content.disk_bytes() > self.bytes_max {
             return None;
         }
         let mut index = self.lock();
-        index.touch(content.owner);
-        match index
-            .entries
-            .get_mut(&content.owner)
-            .filter(|entry| entry.content == content)
-            .map(|entry| &mut entry.cached)
-        {
+        match index.touch(content, view).map(|entry| &mut entry.cached) {
             Some(Cached::Complete { .. }) => return None,
             Some(Cached::Partial { path, present, open }) => {
                 if let Some(part) = open.upgrade() {
@@ -319,15 +321,15 @@ impl DiskCache {
             }
             None => {}
         }
-        let mut evicted: Vec<_> = index.remove(content.owner).into_iter().collect();
+        let mut evicted: Vec<_> = index.remove(content).into_iter().collect();
         evicted.extend(index.evict(COPY_BYTES_MIN, self.bytes_max, admission));
-        let part = self.create_partial(&mut index, content);
+        let part = self.create_partial(&mut index, content, view);
         drop(index);
         self.delete(evicted);
         part
     }
 
-    fn create_partial(&self, index: &mut CacheIndex, content: ContentId) -> Option<Arc<PartialCopy>> {
+    fn create_partial(&self, index: &mut CacheIndex, content: ContentId, view: View) -> Option<Arc<PartialCopy>> {
         // Each partial copy counts as at least `COPY_BYTES_MIN`, which also limits their number.
         if index.bytes + COPY_BYTES_MIN > self.bytes_max {
             return None;
@@ -357,7 +359,7 @@ impl DiskCache {
         };
         let part = Arc::new(PartialCopy { content, pages, path: path.clone(), present: Arc::default() });
         let cached = Cached::Partial { path, present: part.present.clone(), open: Arc::downgrade(&part) };
-        index.insert(content, COPY_BYTES_MIN, cached);
+        index.insert(content, view, COPY_BYTES_MIN, cached);
         Some(part)
     }
 
@@ -462,28 +464,40 @@ impl Drop for DiskCache {
 }
 
 impl CacheIndex {
-    fn insert(&mut self, content: ContentId, bytes: u64, cached: Cached) {
+    fn insert(&mut self, content: ContentId, view: View, bytes: u64, cached: Cached) {
         self.uses += 1;
         self.bytes += bytes;
-        self.order.insert(self.uses, content.owner);
-        self.entries
-            .insert(content.owner, CacheEntry { content, used: self.uses, used_at: Instant::now(), bytes, cached });
+        self.order.insert(self.uses, content);
+        let is_in_snapshot = view == View::Snapshot;
+        let entry = CacheEntry { content, used: self.uses, used_at: Instant::now(), bytes, cached, is_in_snapshot };
+        let replaced = self.entries.insert(content, entry);
+        debug_assert!(replaced.is_none(), "{content:?} has two copies");
     }
 
-    fn touch(&mut self, owner: Owner) {
-        let Some(entry) = self.entries.get_mut(&owner) else { return };
+    /// Records a use of an entry, and returns it.
+    fn touch(&mut self, content: ContentId, view: View) -> Option<&mut CacheEntry> {
+        let entry = self.entries.get_mut(&content)?;
         self.uses += 1;
         self.order.remove(&entry.used);
         entry.used = self.uses;
         entry.used_at = Instant::now();
-        self.order.insert(self.uses, owner);
+        entry.is_in_snapshot |= view == View::Snapshot;
+        self.order.insert(self.uses, content);
+        Some(entry)
     }
 
-    fn remove(&mut self, owner: Owner) -> Option<CacheEntry> {
-        let entry = self.entries.remove(&owner)?;
+    fn remove(&mut self, content: ContentId) -> Option<CacheEntry> {
+        let entry = self.entries.remove(&content)?;
         self.order.remove(&entry.used);
         self.bytes -= entry.bytes;
         Some(entry)
+    }
+
+    /// Removes the older versions of a file that were not read in a snapshot, and returns them.
+    fn remove_superseded(&mut self, current: ContentId) -> Vec<CacheEntry> {
+        let older = self.entries.range(ContentId { version: 0, size: 0, ..current }..current);
+        let superseded = Vec::from_iter(older.filter(|(_, entry)| !entry.is_in_snapshot).map(|(content, _)| *content));
+        superseded.into_iter().filter_map(|content| self.remove(content)).collect()
     }
 
     /// Removes the least recently used idle entries until `more` bytes fit, as far as `admission`
@@ -491,7 +505,7 @@ impl CacheIndex {
     fn evict(&mut self, more: u64, bytes_max: u64, admission: Admission) -> Vec<CacheEntry> {
         let mut evicted = Vec::new();
         while self.bytes + more > bytes_max {
-            let is_idle = |owner: &&Owner| self.entries.get(owner).is_some_and(CacheEntry::is_idle);
+            let is_idle = |content: &&ContentId| self.entries.get(content).is_some_and(CacheEntry::is_idle);
             let Some(oldest) = self.order.values().find(is_idle).copied() else { break };
             let entry = &self.entries[&oldest];
             if !admission.evicts(entry.used, entry.used_at.elapsed()) {
@@ -503,11 +517,9 @@ impl CacheIndex {
     }
 
     fn checked(&mut self, content: ContentId) -> Option<&mut Checked> {
-        match self.entries.get_mut(&content.owner)? {
-            CacheEntry { content: known, cached: Cached::Complete { checked, .. }, .. } if *known == content => {
-                Some(checked)
-            }
-            _ => None,
+        match &mut self.entries.get_mut(&content)?.cached {
+            Cached::Complete { checked, .. } => Some(checked),
+            Cached::Partial { .. } => None,
         }
     }
 
@@ -515,7 +527,7 @@ impl CacheIndex {
     fn part(&mut self, part: &Arc<PartialCopy>) -> Option<&mut CacheEntry> {
         let is_same =
             |entry: &&mut CacheEntry| matches!(&entry.cached, Cached::Partial { path, .. } if *path == part.path);
-        self.entries.get_mut(&part.content.owner).filter(is_same)
+        self.entries.get_mut(&part.content).filter(is_same)
     }
 }
 
@@ -615,7 +627,8 @@ mod tests {
                 .unwrap()
                 .lock()
                 .entries
-                .contains_key(&Owner::File(InodeId(5)))
+                .keys()
+                .any(|content| content.owner == Owner::File(InodeId(5)))
         };
         assert!(is_indexed());
         fs::write(folder.join("VERSION"), "99\n").unwrap();
@@ -646,11 +659,16 @@ mod tests {
     }
 
     async fn found(cache: &Arc<DiskCache>, content: ContentId) -> Arc<LocalCopy> {
-        wait_for(|| cache.find(content)).await
+        wait_for(|| cache.find(content, View::Live)).await
     }
 
     async fn fill(cache: &Arc<DiskCache>, content: ContentId) {
-        let part = cache.begin(content, Admission::ALWAYS).unwrap();
+        fill_in(cache, content, View::Live).await;
+    }
+
+    async fn fill_in(cache: &Arc<DiskCache>, content: ContentId, view: View) {
+        assert!(cache.find(content, view).is_none());
+        let part = cache.begin(content, view, Admission::ALWAYS).unwrap();
         let Owner::File(inode) = content.owner else { panic!("only copies of files become complete") };
         let bytes = Bytes::from(vec![inode.0 as u8; SIZE as usize]);
         cache.add(part.clone(), 49_152, bytes.slice(49_152..), Admission::ALWAYS, ()).await;
@@ -662,13 +680,13 @@ mod tests {
     async fn complete_copy_is_found_and_survives_a_restart() {
         let folder = tempfile::tempdir().unwrap();
         let cache = open(folder.path(), 3);
-        let part = cache.begin(content(1, 1), Admission::ALWAYS).unwrap();
+        let part = cache.begin(content(1, 1), View::Live, Admission::ALWAYS).unwrap();
         cache.add(part, 4096, Bytes::from(vec![1; 8192]), Admission::ALWAYS, ()).await;
         wait_for(|| (cache.lock().bytes > 0).then_some(())).await;
-        wait_for(|| cache.lock().entries[&content(1, 1).owner].is_idle().then_some(())).await;
-        let part = cache.begin(content(1, 1), Admission::ALWAYS).unwrap();
+        wait_for(|| cache.lock().entries[&content(1, 1)].is_idle().then_some(())).await;
+        let part = cache.begin(content(1, 1), View::Live, Admission::ALWAYS).unwrap();
         assert_eq!(part.clone().read(8192, 12_288).await.unwrap().unwrap(), vec![1; 4096], "kept after close");
-        assert!(part.read(0, 8192).await.is_none() && cache.find(content(1, 1)).is_none());
+        assert!(part.read(0, 8192).await.is_none() && cache.find(content(1, 1), View::Live).is_none());
         assert_eq!(
             cache.lock().bytes,
             COPY_BYTES_MIN + ChecksummedFile::disk_bytes(8192),
@@ -684,12 +702,12 @@ mod tests {
         assert!(refused.err().unwrap().to_string().contains("another mount"));
         drop(cache);
         let cache = open(folder.path(), 3);
-        let copy = cache.find(content(2, 7)).unwrap();
+        let copy = cache.find(content(2, 7), View::Live).unwrap();
         assert_eq!(copy.read(98_304, 102_400).await.unwrap(), vec![2; 1696]);
-        assert!(cache.find_checked(content(2, 7)).is_none(), "it is checked before the kernel reads it");
-        wait_for(|| cache.find_checked(content(2, 7))).await;
+        assert!(cache.find_checked(content(2, 7), View::Live).is_none(), "it is checked before the kernel reads it");
+        wait_for(|| cache.find_checked(content(2, 7), View::Live)).await;
         assert!(
-            cache.find(content(2, 8)).is_none() && cache.find(content(2, 7)).is_none(),
+            cache.find(content(2, 8), View::Live).is_none() && cache.find(content(2, 7), View::Live).is_none(),
             "an old version is dropped"
         );
         assert_eq!((cache.lock().bytes, fs::read_dir(&cache.folder).unwrap().count()), (0, 1));
@@ -699,13 +717,34 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn versions_in_snapshots_are_kept_beside_the_live_one() {
+        let folder = tempfile::tempdir().unwrap();
+        let versions = |cache: &DiskCache| Vec::from_iter(cache.lock().entries.keys().map(|content| content.version));
+        let cache = open(folder.path(), 5);
+        fill(&cache, content(1, 3)).await;
+        fill_in(&cache, content(1, 1), View::Snapshot).await;
+        assert!(cache.find(content(1, 3), View::Snapshot).is_some(), "a snapshot shares the live copy");
+        fill(&cache, content(1, 4)).await;
+        fill(&cache, content(1, 6)).await;
+        assert_eq!(versions(&cache), [1, 3, 6]);
+        fill_in(&cache, content(1, 7), View::Snapshot).await;
+        assert_eq!(versions(&cache), [1, 3, 6, 7]);
+
+        drop(cache);
+        let cache = open(folder.path(), 5);
+        assert!(cache.find(content(1, 6), View::Live).is_some());
+        assert_eq!(versions(&cache), [1, 3, 6, 7]);
+        assert_eq!(cache.lock().bytes, 4 * ChecksummedFile::disk_bytes(SIZE));
+    }
+
+    #[tokio::test]
     async fn no_damaged_page_is_returned_and_the_kernel_gets_no_damaged_copy() {
         let folder = tempfile::tempdir().unwrap();
         let cache = open(folder.path(), 3);
         for inode in 1..=2 {
             fill(&cache, content(inode, 1)).await;
         }
-        let (path, copy) = (cache.path(content(1, 1)), cache.find(content(1, 1)).unwrap());
+        let (path, copy) = (cache.path(content(1, 1)), cache.find(content(1, 1), View::Live).unwrap());
         File::options().write(true).open(&path).unwrap().write_all_at(b"x", 70_000).unwrap();
         assert_eq!(copy.clone().read(0, 69_632).await.unwrap(), vec![1; 69_632]);
         assert_eq!(copy.read(69_632, 73_728).await.unwrap_err().kind(), io::ErrorKind::InvalidData);
@@ -714,8 +753,8 @@ mod tests {
         let cache = open(folder.path(), 3);
         for inode in 1..=2 {
             wait_for(|| {
-                assert!(cache.find_checked(content(inode, 1)).is_none());
-                (!cache.lock().entries.contains_key(&content(inode, 1).owner)).then_some(())
+                assert!(cache.find_checked(content(inode, 1), View::Live).is_none());
+                (!cache.lock().entries.contains_key(&content(inode, 1))).then_some(())
             })
             .await;
         }
@@ -733,7 +772,7 @@ mod tests {
         drop(found(&cache, content(2, 1)).await);
         fill(&cache, content(3, 1)).await;
         fill(&cache, content(4, 1)).await;
-        assert!(cache.find(content(2, 1)).is_none() && cache.find(content(1, 1)).is_some());
+        assert!(cache.find(content(2, 1), View::Live).is_none() && cache.find(content(1, 1), View::Live).is_some());
         assert!(cache.lock().bytes <= cache.bytes_max);
         assert_eq!(used.read(0, 4096).await.unwrap(), vec![1; 4096]);
     }

@@ -77,6 +77,30 @@ fn corrupt_local_copy_is_never_returned_as_data() {
 }
 
 #[test]
+fn overwritten_file_and_its_snapshot_are_both_cached() {
+    needs::pando();
+    let folder = scratch();
+    let mut setup = SingleServer::start(0);
+    let cache = ["--local-cache", folder.path().to_str().unwrap()];
+    setup.add_mount(&cache);
+    setup.add_mount(&[]);
+    let versions = [(".snap/first/file", seeded(1, 3 << 20)), ("file", seeded(2, 3 << 20))];
+    fs::write(setup.mount(1).join("file"), &versions[0].1).unwrap();
+    fs::create_dir(setup.mount(1).join(".snap/first")).unwrap();
+    fs::write(setup.mount(1).join("file"), &versions[1].1).unwrap();
+    let read_both = |setup: &SingleServer| {
+        for (name, content) in &versions {
+            assert!(fs::read(setup.mount(0).join(name)).unwrap() == *content);
+        }
+    };
+    read_both(&setup);
+    wait_for_copies(folder.path(), 2);
+    setup.restart_mount(0, &cache);
+    read_both(&setup);
+    assert_eq!(setup.metric(0, "fetched_bytes_total"), 0);
+}
+
+#[test]
 fn local_copy_is_read_by_passthrough_and_is_never_stale_at_open() {
     needs::pando();
     needs::passthrough();

@@ -15,7 +15,7 @@ use pando_types::{Attr, Extent, InodeId, SegmentId};
 use parking_lot::MutexGuard;
 
 use crate::cache::admission::Admission;
-use crate::cache::local::{COPY_BYTES_MIN, ContentId, DiskCache, LocalCopy, PartialCopy};
+use crate::cache::local::{COPY_BYTES_MIN, ContentId, DiskCache, LocalCopy, PartialCopy, View};
 use crate::cache::pages::ChecksummedFile;
 use crate::file::Files;
 use crate::file::handle::HandleId;
@@ -38,7 +38,7 @@ impl Files {
     pub(crate) fn local_copy(&self, id: HandleId) -> Option<Arc<LocalCopy>> {
         let file = self.handle(id).ok()?.file.clone();
         let cache = self.local.as_ref()?;
-        cache.find_checked(self.committed(&file)?).inspect(|_| cache.note_hit())
+        cache.find_checked(self.committed(&file)?, view(&file)).inspect(|_| cache.note_hit())
     }
 
     /// See [`crate::Client::keep_in_local_cache`].
@@ -94,9 +94,11 @@ impl Files {
             if !is_current {
                 let begin = || {
                     let has_copy = content.size() >= COPY_BYTES_MIN && self.is_worth_a_copy(cache, file);
-                    has_copy.then(|| cache.begin(content, self.admission(cache, file)))?.map(CachedCopy::Partial)
+                    has_copy
+                        .then(|| cache.begin(content, view(file), self.admission(cache, file)))?
+                        .map(CachedCopy::Partial)
                 };
-                *local = cache.find(content).map(|copy| CachedCopy::Complete(content, copy)).or_else(begin);
+                *local = cache.find(content, view(file)).map(|copy| CachedCopy::Complete(content, copy)).or_else(begin);
             }
             match &*local {
                 Some(CachedCopy::Complete(_, copy)) => Ok(copy.clone()),
@@ -121,7 +123,8 @@ impl Files {
         let is_cached = self.is_cached_by_segment(file.query(|state| state.size()));
         let cache = self.local.as_ref().filter(|_| is_cached)?;
         let content = ContentId::of_segment(segment);
-        cache.begin(content, Admission::IF_FREE).or_else(|| cache.begin(content, self.admission(cache, file)))
+        let begin = |admission| cache.begin(content, view(file), admission);
+        begin(Admission::IF_FREE).or_else(|| begin(self.admission(cache, file)))
     }
 
     /// Whether the cached copy of its segment has an extent of a small file.
@@ -190,6 +193,10 @@ impl Files {
         };
         self.write_to_cache(file, part, offset, bytes).await;
     }
+}
+
+fn view(file: &OpenFile) -> View {
+    if is_snapshot_inode(file.inode) { View::Snapshot } else { View::Live }
 }
 
 fn lock(file: &OpenFile) -> MutexGuard<'_, Option<CachedCopy>> {
