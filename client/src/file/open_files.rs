@@ -9,11 +9,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use ahash::RandomState;
-use dashmap::{DashMap, DashSet};
+use dashmap::DashMap;
 use futures::future::BoxFuture;
 use pando_metaclient::Precondition;
 use pando_metaclient::clock::now;
 use pando_metaclient::mount_state::{MountState, StateRecord, WriteBuffers};
+use pando_metaclient::snapshot_inodes::is_snapshot_inode;
 use pando_tasks::WorkerGroup;
 use pando_types::{Attr, Errno, FileKind, FileRange, FsError, InodeId, SessionId};
 use parking_lot::{Mutex, MutexGuard};
@@ -88,8 +89,8 @@ pub(crate) struct Files {
     pub(super) table: Arc<OpenTable>,
     pub(crate) losses: Arc<Losses>,
     pub(super) handles: DashMap<HandleId, Arc<FileHandle>, RandomState>,
-    /// The handles of a predecessor that cannot go on.
-    pub(super) broken_handles: DashSet<HandleId, RandomState>,
+    /// The handles of a predecessor that cannot go on, and their files.
+    pub(super) broken_handles: DashMap<HandleId, InodeId, RandomState>,
     pub(super) last_handle: Arc<AtomicU64>,
     pub(super) mount_state: MountState,
     pub(super) uploads: Arc<TransferWindow>,
@@ -479,12 +480,14 @@ impl Files {
     }
 
     pub(super) fn refuse_broken(&self, id: HandleId) -> Result<(), FsError> {
-        if self.broken_handles.contains(&id) {
-            return Err(FsError::unavailable(
-                "this open file has lost data, and the mount has restarted; open it again",
-            ));
+        match self.broken_handles.get(&id).map(|inode| *inode) {
+            None => Ok(()),
+            // Such a file has no changes to lose, so its snapshot was deleted.
+            Some(inode) if is_snapshot_inode(inode) => Err(FsError::user(Errno::ESTALE)),
+            Some(_) => {
+                Err(FsError::unavailable("this open file has lost data, and the mount has restarted; open it again"))
+            }
         }
-        Ok(())
     }
 
     /// Whether an inode is open or is being opened.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use dashmap::{DashMap, DashSet};
+use dashmap::DashMap;
 use pando_metaclient::mount_state::MountState;
 use pando_segments::Store;
 use pando_tasks::WorkerKind;
@@ -96,7 +96,7 @@ impl Files {
             reclaim_locks: Default::default(),
             losses: Arc::new(Losses::new(buffers.state.clone(), last_handle.clone())),
             handles: DashMap::default(),
-            broken_handles: DashSet::default(),
+            broken_handles: DashMap::default(),
             last_handle,
             mount_state: buffers.state.clone(),
             uploads,

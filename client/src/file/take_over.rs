@@ -116,7 +116,7 @@ impl Files {
         let mut files: BTreeMap<InodeId, InheritedFile> = BTreeMap::new();
         for handle in handles {
             if handle.is_broken {
-                self.broken_handles.insert(handle.id);
+                self.broken_handles.insert(handle.id, handle.inode);
             } else {
                 self.table.enter(handle.inode).await;
                 files.entry(handle.inode).or_default().handles.push(handle);
@@ -367,14 +367,14 @@ impl Files {
     }
 
     fn break_handle(&self, handle: &InheritedHandle) {
-        self.broken_handles.insert(handle.id);
+        self.broken_handles.insert(handle.id, handle.inode);
         self.leave(handle.inode);
     }
 
     /// See [`crate::Client::break_handle`].
     pub(crate) fn break_open_handle(&self, id: HandleId) {
         let Some((_, handle)) = self.handles.remove(&id) else { return };
-        self.broken_handles.insert(id);
+        self.broken_handles.insert(id, handle.file.inode);
         handle.file.with(|state| state.writers -= usize::from(handle.mode.write));
         self.leave(handle.file.inode);
     }

@@ -45,6 +45,18 @@ def test_readers_mappings_and_unlinked_files_go_on(mount, other, restart):
         os.close(file)
 
 
+def test_open_file_of_a_deleted_snapshot_is_stale_and_reports_no_loss(mount, other, restart):
+    (other / "file").write_bytes(BYTES)
+    (other / ".snap/first").mkdir()
+    file = os.open(mount.point / ".snap/first/file", os.O_RDONLY)
+    (other / ".snap/first").rmdir()
+    for _ in range(2):
+        restart(mount)
+        assert errno_of(os.pread, file, 4096, 4 << 20) == errno.ESTALE
+    os.close(file)
+    assert "lost" not in mount.output()
+
+
 @pytest.mark.parametrize("kernel", [{}, OLD_KERNEL], ids=["new-kernel", "old-kernel"])
 def test_mount_of_a_large_machine_is_replaced_under_many_writers(start, other, kernel):
     mount = start(env={"PANDO_CORES": "200", **kernel})
