@@ -57,7 +57,7 @@ pub enum SegmentError {
         why: String,
     },
     /// The store rejects the credentials.
-    #[error("the object store {store} does not accept the credentials ({why}); check {}", key_settings(.store, .why))]
+    #[error("{}", refusal(.store, .why))]
     Credentials {
         /// The store's address.
         store: String,
@@ -197,13 +197,20 @@ pub enum SegmentError {
 }
 
 /// The reason in [`SegmentError::Credentials`] if the store itself has not seen the request.
-pub(crate) const REFUSED_BY_PROXY: &str = "its proxy demands a valid user and password in the proxy's URL";
+pub(crate) const REFUSED_BY_PROXY: &str = "demands a valid user and password";
 
-/// Where the refused credentials come from.
-fn key_settings(store: &str, why: &str) -> &'static str {
+/// Says who has refused the credentials, and where they come from.
+fn refusal(store: &str, why: &str) -> String {
     if why == REFUSED_BY_PROXY {
-        return "AWS_PROXY_URL, HTTPS_PROXY, HTTP_PROXY or ALL_PROXY, and percent-encode special characters there";
+        return format!(
+            "the proxy for {store} {why}; put them into the URL in AWS_PROXY_URL, HTTPS_PROXY, HTTP_PROXY or \
+             ALL_PROXY, with special characters percent-encoded"
+        );
     }
+    format!("the object store {store} does not accept the credentials ({why}); check {}", key_settings(store))
+}
+
+fn key_settings(store: &str) -> &'static str {
     match store.split_once("://") {
         Some(("gs", _)) => "GOOGLE_APPLICATION_CREDENTIALS, or the login of gcloud",
         Some(("az", _)) => "AZURE_STORAGE_ACCOUNT, and its key, token or identity",

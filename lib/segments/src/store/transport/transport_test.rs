@@ -225,6 +225,7 @@ async fn refused_tunnel_counts_as_refused_credentials() {
     let failure = classify_transport(&client.call(request).await.unwrap_err(), "s3://bucket");
     let RequestFailure::Other(error @ SegmentError::Credentials { .. }) = failure else { panic!("another failure") };
     let message = error.to_string();
+    assert!(message.starts_with("the proxy for s3://bucket demands"), "{message}");
     assert!(message.contains("HTTPS_PROXY") && !message.contains("AWS_ACCESS_KEY_ID"), "{message}");
 }
 
