@@ -160,6 +160,7 @@ impl DiskCache {
                 _ => ChecksummedFile::remove(&entry.path()),
             }
         }
+        index.mark_older_versions();
         let (writes, evicted) =
             (Arc::new(Semaphore::new(WRITES_MAX)), index.evict(0, config.bytes_max, Admission::ALWAYS));
         let (bytes_max, index, lock) = (config.bytes_max, Mutex::new(index), Mutex::new(lock));
@@ -493,6 +494,14 @@ impl CacheIndex {
         Some(entry)
     }
 
+    /// Restores the marks of an earlier mount, which kept an older version only for a snapshot.
+    fn mark_older_versions(&mut self) {
+        let mut newer = None;
+        for (content, entry) in self.entries.iter_mut().rev() {
+            entry.is_in_snapshot = newer.replace(content.owner) == Some(content.owner);
+        }
+    }
+
     /// Removes the older versions of a file that were not read in a snapshot, and returns them.
     fn remove_superseded(&mut self, current: ContentId) -> Vec<CacheEntry> {
         let older = self.entries.range(ContentId { version: 0, size: 0, ..current }..current);
@@ -735,6 +744,8 @@ mod tests {
         assert!(cache.find(content(1, 6), View::Live).is_some());
         assert_eq!(versions(&cache), [1, 3, 6, 7]);
         assert_eq!(cache.lock().bytes, 4 * ChecksummedFile::disk_bytes(SIZE));
+        fill(&cache, content(1, 8)).await;
+        assert_eq!(versions(&cache), [1, 3, 6, 8]);
     }
 
     #[tokio::test]

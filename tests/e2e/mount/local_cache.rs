@@ -101,6 +101,29 @@ fn overwritten_file_and_its_snapshot_are_both_cached() {
 }
 
 #[test]
+fn passes_over_more_versions_than_fit_replace_none() {
+    needs::pando();
+    let folder = scratch();
+    let mut setup = SingleServer::start(0);
+    setup.add_mount(&["--local-cache", folder.path().to_str().unwrap(), "--local-cache-size", "20M"]);
+    setup.add_mount(&[]);
+    for version in 0..6 {
+        fs::write(setup.mount(1).join("file"), seeded(version, 6 << 20)).unwrap();
+        fs::create_dir(setup.mount(1).join(format!(".snap/{version}"))).unwrap();
+    }
+    let read = |version: u64| {
+        let path = setup.mount(0).join(format!(".snap/{version}/file"));
+        assert!(fs::read(&path).unwrap() == seeded(version, 6 << 20));
+        sys::drop_cached_pages(&File::open(&path).unwrap());
+    };
+    (0..3).for_each(read);
+    wait_for_copies(folder.path(), 3);
+    let first = copies(folder.path());
+    (3..6).for_each(read);
+    assert!(first.iter().all(|copy| copy.exists()));
+}
+
+#[test]
 fn local_copy_is_read_by_passthrough_and_is_never_stale_at_open() {
     needs::pando();
     needs::passthrough();

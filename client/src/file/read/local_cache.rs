@@ -54,15 +54,16 @@ impl Files {
     }
 
     /// The entries that may make room for a file. The first call after an open counts as its miss.
+    /// Each snapshot of a file has its own misses, because it may have another version.
     fn admission(&self, cache: &DiskCache, file: &OpenFile) -> Admission {
-        *file.admission.lock().get_or_insert_with(|| cache.note_miss(self.metadata.live_inode(file.inode)))
+        *file.admission.lock().get_or_insert_with(|| cache.note_miss(file.inode))
     }
 
     /// In a cache group the bytes are on some disk already, so a file is copied at its second read.
     fn is_worth_a_copy(&self, cache: &DiskCache, file: &OpenFile) -> bool {
         !self.segments.holds_pieces()
             || self.admission(cache, file) == Admission::ALWAYS
-            || cache.was_missed_twice(self.metadata.live_inode(file.inode))
+            || cache.was_missed_twice(file.inode)
     }
 
     /// The key of the file's content in the local cache. Returns `None` if there is no cache, or if
