@@ -55,6 +55,31 @@ def test_close_undoes_no_later_change_of_attributes_on_another_mount(nodes, writ
         assert (found.st_mode & 0o777, found.st_mtime) == (0o640, 7)
 
 
+@pytest.mark.parametrize(
+    "step",
+    [
+        lambda file, path: None,
+        lambda file, path: os.fstat(file),
+        lambda file, path: [entry.stat() for entry in os.scandir(path.parent)],
+        lambda file, path: os.fchmod(file, 0o600),
+        lambda file, path: os.truncate(path, 300_000),
+    ],
+    ids=["nothing", "fstat", "listing", "fchmod", "truncate"],
+)
+@pytest.mark.parametrize("keeps_mtime", [True, False])
+def test_reader_sees_an_overwrite_of_the_same_size(nodes, step, keeps_mtime):
+    (nodes[0] / "weights").write_bytes(b"old" * 100_000)
+    os.utime(nodes[0] / "weights", (7, 7))
+    with (nodes[1] / "weights").open("rb", buffering=0) as reader:
+        assert reader.read() == b"old" * 100_000
+        with ExitStack() as stack:
+            overwrite(stack, nodes[0] / "weights", 0)
+        if keeps_mtime:
+            os.utime(nodes[0] / "weights", (7, 7))
+        step(reader.fileno(), nodes[1] / "weights")
+        assert os.pread(reader.fileno(), 6, 0) == b"newold"
+
+
 def test_new_mode_on_another_mount_does_not_break_a_replacement(nodes):
     (nodes[0] / "model").write_bytes(b"old")
     with (nodes[0] / "model").open("wb", buffering=0) as model:

@@ -45,6 +45,21 @@ def test_readers_mappings_and_unlinked_files_go_on(mount, other, restart):
         os.close(file)
 
 
+def test_reader_sees_an_earlier_overwrite_that_kept_the_mtime(mount, other, restart):
+    def overwrite(content):
+        with open(other / "weights", "r+b") as file:
+            file.write(content)
+        os.utime(other / "weights", (7, 7))
+
+    (other / "weights").write_bytes(LARGE)
+    overwrite(b"old")
+    with open(mount.point / "weights", "rb", buffering=0) as reader:
+        assert os.pread(reader.fileno(), 3, 0) == b"old"
+        overwrite(b"new")
+        restart(mount)
+        assert os.pread(reader.fileno(), 3, 0) == b"new"
+
+
 def test_open_file_of_a_deleted_snapshot_is_stale_and_reports_no_loss(mount, other, restart):
     (other / "file").write_bytes(BYTES)
     (other / ".snap/first").mkdir()

@@ -172,7 +172,11 @@ impl KernelRequest {
             reply = local_copies.open(inode, reply, || self.client.local_copy(handle));
         }
         self.save_handle(opened, mode, flags, reply.caching);
-        if mode.read { self.fs.pages.open(inode, opened.attr.size, reply, self.thread) } else { reply }
+        if mode.read {
+            reply = self.fs.pages.open(inode, opened.attr.size, reply, self.thread);
+            self.fs.pages.with(inode, |file| file.note_opened(&opened.attr));
+        }
+        reply
     }
 
     /// Writes without waiting. `None` means that nothing was written and that the front end must

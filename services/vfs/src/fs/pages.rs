@@ -1,4 +1,4 @@
-//! Prevents the zeros that pad a file's last cached page from being read as content.
+//! Prevents outdated pages, and the zeros that pad a file's last one, from being read as content.
 //!
 //! When a reply has a larger size, Linux first sets the size and then drops the pages, and other
 //! threads can read in between. So the mount drops the pages first. That notification makes the
@@ -25,21 +25,30 @@ impl KernelRequest {
     /// Must complete before a reply gives the kernel these attributes.
     pub(super) async fn prepare_size(&self, attr: &Attr, since: Moment) {
         if !self.accept_size(attr, since) {
-            Box::pin(self.grow(attr, since)).await;
+            Box::pin(self.update_pages(attr, since)).await;
         }
     }
 
-    /// Records the size in a reply. Returns false if the kernel must not use that size yet.
+    /// Records the attributes in a reply. Returns false if the kernel must not use them yet.
     pub(super) fn accept_size(&self, attr: &Attr, since: Moment) -> bool {
         let accepted = self.fs.pages.with(attr.inode, |file| {
             file.note_reader(self.thread, Some(attr.size));
-            let is_safe = !file.exposes_padding(attr.size);
+            let is_safe = !file.exposes_padding(attr.size) && !file.hides_change(attr);
             if is_safe {
                 file.note_size(attr.size, since);
+                file.note_content(attr);
             }
             is_safe
         });
         accepted.unwrap_or(true)
+    }
+
+    async fn update_pages(&self, attr: &Attr, since: Moment) {
+        if self.fs.pages.with(attr.inode, |file| file.hides_change(attr)) == Some(true) {
+            self.fs.kernel_cache.drop_pages(attr.inode, 0).await;
+        }
+        self.grow(attr, since).await;
+        self.fs.pages.with(attr.inode, |file| file.note_content(attr));
     }
 
     async fn grow(&self, attr: &Attr, since: Moment) {
