@@ -6,7 +6,6 @@
 //! - A file has a record exactly as long as it has a readable handle.
 //! - No cached page has zero padding before the record's `padded_from`.
 
-use std::cmp::Ordering;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,7 +14,7 @@ use ahash::RandomState;
 use dashmap::DashMap;
 use pando_client::Moment;
 use pando_client::mount_state::{MountState, Saved, StateKind, StateRecord};
-use pando_types::{Attr, FsError, InodeId, Timestamp};
+use pando_types::{Attr, FsError, InodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::calling_thread::ThreadId;
@@ -38,14 +37,7 @@ pub(crate) struct PageCache {
 struct KernelSize {
     size: u64,
     padded_from: u64,
-    content: Option<KernelContent>,
-}
-
-/// The version that the kernel's pages have at least, and the mtime that it was last given.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-struct KernelContent {
-    version: u64,
-    mtime: Timestamp,
+    version: Option<u64>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -79,8 +71,8 @@ pub(crate) struct CachedFile {
     pub(crate) truncator: Option<ThreadId>,
     /// The size that the kernel was last given.
     pub(crate) size: u64,
-    /// `None` if a predecessor has not saved it.
-    content: Option<KernelContent>,
+    /// No cached page is older than this version. `None` if a predecessor has not saved it.
+    version: Option<u64>,
     /// What a successor would get.
     saved: KernelSize,
     size_record: StateRecord,
@@ -101,36 +93,20 @@ impl CachedFile {
         self.has_pages && (self.passes_padding(size) || self.growing.try_lock().is_err())
     }
 
-    /// Whether the kernel could keep outdated pages after a reply with these attributes. It only
-    /// compares the size and the mtime, and may have ignored the last reply.
-    pub(crate) fn hides_change(&self, attr: &Attr) -> bool {
-        let is_hidden = |known: KernelContent| match attr.version.cmp(&known.version) {
-            Ordering::Less => false,
-            Ordering::Equal => attr.mtime < known.mtime,
-            Ordering::Greater => attr.mtime <= known.mtime,
-        };
-        self.has_pages && attr.size == self.size && self.content.is_some_and(is_hidden)
+    /// Whether the pages may be outdated although the size is the same. The kernel would only
+    /// compare the mtime, which proves nothing.
+    pub(crate) fn is_overwritten(&self, attr: &Attr) -> bool {
+        self.has_pages && attr.size == self.size && self.version.is_some_and(|version| version < attr.version)
     }
 
-    /// Records the attributes of a reply after which the kernel has no older pages.
-    pub(crate) fn note_content(&mut self, attr: &Attr) {
-        if self.content.is_none_or(|known| known.version <= attr.version) {
-            self.content = Some(KernelContent { version: attr.version, mtime: attr.mtime });
-        }
+    /// Records the version in a reply after which the kernel has no older pages.
+    pub(crate) fn note_version(&mut self, version: u64) {
+        self.version = self.version.max(Some(version));
     }
 
-    /// Records the content at an open. The pages of earlier handles may be older.
-    pub(crate) fn note_opened(&mut self, attr: &Attr) {
-        if self.content.is_none() {
-            self.note_content(attr);
-        }
-    }
-
-    /// Records the reply to a setattr, whose mtime the kernel takes without dropping pages.
-    pub(crate) fn note_set_mtime(&mut self, attr: &Attr) {
-        if let Some(known) = &mut self.content {
-            known.mtime = known.mtime.max(attr.mtime);
-        }
+    /// Records the version at an open. The pages of earlier handles may be older.
+    pub(crate) fn note_opened(&mut self, version: u64) {
+        self.version.get_or_insert(version);
     }
 
     /// A smaller size needs no drop, which would make the kernel ignore it.
@@ -207,7 +183,7 @@ impl CachedFile {
     }
 
     fn size_to_save(&self) -> Option<KernelSize> {
-        let mut current = KernelSize { size: self.size, padded_from: self.padded_from, content: self.content };
+        let mut current = KernelSize { size: self.size, padded_from: self.padded_from, version: self.version };
         if !self.has_pages || current == self.saved {
             return None;
         }
@@ -232,7 +208,7 @@ impl PageCache {
     /// Records a readable handle. Its reply must not keep pages that another open has yet to drop.
     pub(crate) fn open(&self, inode: InodeId, size: u64, mut reply: OpenReply, thread: Option<ThreadId>) -> OpenReply {
         self.inodes.insert(reply.handle, inode);
-        let saved = KernelSize { size, padded_from: size, content: None };
+        let saved = KernelSize { size, padded_from: size, version: None };
         let new = || CachedFile { size, saved, padded_from: size, ..CachedFile::default() };
         let mut file = self.files.entry(inode).or_insert_with(new);
         file.handles.insert(reply.handle);
@@ -266,7 +242,7 @@ impl PageCache {
             self.files.entry(inode).and_modify(|file| {
                 file.padded_from = saved.padded_from;
                 file.size = saved.size;
-                file.content = saved.content;
+                file.version = saved.version;
                 file.saved = saved;
                 file.size_record = record;
             });

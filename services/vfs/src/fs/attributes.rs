@@ -68,7 +68,6 @@ impl KernelRequest {
             self.fs.directory_names.invalidate(inode, self.client.next_moment());
         }
         let attr = attr.map_err(|error| self.stale_if_removed(inode, error))?;
-        self.fs.pages.with(inode, |file| file.note_set_mtime(&attr));
         if args.size.is_none() {
             self.prepare_size(&attr, since).await;
         }
@@ -76,7 +75,7 @@ impl KernelRequest {
         self.fs.inodes.note_attr(&attr);
         self.fs.inodes.forget_former_owner(inode);
         // A truncation must not wait for a drop of pages, and leaves it to the next getattr.
-        let has_old_pages = self.fs.pages.with(inode, |file| file.hides_change(&attr)) == Some(true);
+        let has_old_pages = self.fs.pages.with(inode, |file| file.is_overwritten(&attr)) == Some(true);
         Ok((attr, if has_old_pages { Duration::ZERO } else { self.attr_ttl(inode, since) }))
     }
 

@@ -174,7 +174,7 @@ impl KernelRequest {
         self.save_handle(opened, mode, flags, reply.caching);
         if mode.read {
             reply = self.fs.pages.open(inode, opened.attr.size, reply, self.thread);
-            self.fs.pages.with(inode, |file| file.note_opened(&opened.attr));
+            self.fs.pages.with(inode, |file| file.note_opened(opened.attr.version));
         }
         reply
     }

@@ -33,10 +33,10 @@ impl KernelRequest {
     pub(super) fn accept_size(&self, attr: &Attr, since: Moment) -> bool {
         let accepted = self.fs.pages.with(attr.inode, |file| {
             file.note_reader(self.thread, Some(attr.size));
-            let is_safe = !file.exposes_padding(attr.size) && !file.hides_change(attr);
+            let is_safe = !file.exposes_padding(attr.size) && !file.is_overwritten(attr);
             if is_safe {
                 file.note_size(attr.size, since);
-                file.note_content(attr);
+                file.note_version(attr.version);
             }
             is_safe
         });
@@ -44,11 +44,11 @@ impl KernelRequest {
     }
 
     async fn update_pages(&self, attr: &Attr, since: Moment) {
-        if self.fs.pages.with(attr.inode, |file| file.hides_change(attr)) == Some(true) {
+        if self.fs.pages.with(attr.inode, |file| file.is_overwritten(attr)) == Some(true) {
             self.fs.kernel_cache.drop_pages(attr.inode, 0).await;
         }
         self.grow(attr, since).await;
-        self.fs.pages.with(attr.inode, |file| file.note_content(attr));
+        self.fs.pages.with(attr.inode, |file| file.note_version(attr.version));
     }
 
     async fn grow(&self, attr: &Attr, since: Moment) {
