@@ -4,7 +4,9 @@ import errno
 import mmap
 import os
 import subprocess
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -78,6 +80,30 @@ def test_reader_sees_an_overwrite_of_the_same_size(nodes, step, keeps_mtime):
             os.utime(nodes[0] / "weights", (7, 7))
         step(reader.fileno(), nodes[1] / "weights")
         assert os.pread(reader.fileno(), 6, 0) == b"newold"
+
+
+@pytest.mark.parametrize(
+    "call",
+    [lambda file: os.pread(file, 8, 0), lambda file: os.fchmod(file, 0o644)],
+    ids=["pread", "fchmod"],
+)
+def test_reader_sees_each_overwrite_while_another_thread_uses_the_file(nodes, call):
+    (nodes[0] / "counter").write_bytes(bytes(65_536))
+    is_over = threading.Event()
+
+    def repeat(file):
+        while not is_over.wait(0.0002):
+            call(file)
+
+    with ExitStack() as stack:
+        writer = stack.enter_context((nodes[0] / "counter").open("r+b", buffering=0)).fileno()
+        reader = stack.enter_context((nodes[1] / "counter").open("rb", buffering=0)).fileno()
+        repeating = stack.enter_context(ThreadPoolExecutor(1)).submit(repeat, reader)
+        stack.callback(is_over.set)
+        for number in range(300):
+            os.pwrite(writer, number.to_bytes(8, "big") * 8192, 0)
+            assert int.from_bytes(os.pread(reader, 8, 0), "big") == number
+    repeating.result()
 
 
 def test_new_mode_on_another_mount_does_not_break_a_replacement(nodes):
