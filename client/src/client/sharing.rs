@@ -107,6 +107,11 @@ impl Client {
         self.shared.files.read_pages(handle, offset, length).await
     }
 
+    /// Records that the writes of a handle leave the pages from [`Client::read_pages`] as they are.
+    pub fn note_direct_writer(&self, handle: HandleId) {
+        self.shared.files.note_direct_writer(handle);
+    }
+
     /// Writes the bytes that programs have changed in pages from [`Client::read_pages`].
     pub async fn write_pages(
         &self,

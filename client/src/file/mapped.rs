@@ -11,6 +11,7 @@ pub(super) mod unwanted;
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -49,6 +50,15 @@ struct LeasedPages<'a> {
 struct PageMerge {
     current: Vec<u8>,
     merged: Vec<u8>,
+}
+
+/// Marks the end of a read of pages, also if it fails or is cancelled.
+struct PageReadGuard<'a>(&'a OpenFile);
+
+impl Drop for PageReadGuard<'_> {
+    fn drop(&mut self) {
+        self.0.with(FileState::end_page_read);
+    }
 }
 
 impl LeasedPages<'_> {
@@ -113,6 +123,8 @@ impl Files {
             return self.read(id, offset, length).await;
         }
         let range = FileRange { offset, length: length as u64 };
+        file.with(|state| state.begin_page_read(range));
+        let _reading = PageReadGuard(&file);
         let sources = |state: &FileState| Ok((state.version(), state.sources_as_bases(range)?));
         let (version, bases) = self.with_map(&file, sources).await?;
         let bytes = self.read(id, offset, length).await?;
@@ -122,7 +134,8 @@ impl Files {
         let segments = bases.iter().filter_map(|(_, base)| base.segment()).collect();
         let has_sources = file.with(|state| {
             state.begin_mapping(version, &self.page_copies);
-            let will_last = state.version() == version && !bases.iter().any(is_fleeting);
+            let is_unchanged = state.version() == version && !state.is_bypassed(range);
+            let will_last = is_unchanged && !bases.iter().any(is_fleeting);
             if will_last {
                 bases.into_iter().for_each(|(range, base)| state.change_page_base(range, base));
                 copy.iter().for_each(|copy| state.cache_page_bases(copy.clone()));
@@ -155,10 +168,11 @@ impl Files {
         self.start_pinning(&file);
         let mut is_stopping = self.is_stopping.subscribe();
         let mut is_admitted = false;
+        let mut is_bypassed = false;
         let leased = loop {
             let prepared = tokio::select! {
                 biased;
-                prepared = self.prepare_pages(&file, range, pages) => Some(prepared?),
+                prepared = self.prepare_pages(&file, range, pages, &mut is_bypassed) => Some(prepared?),
                 _ = is_stopping.wait_for(|is_stopping| *is_stopping) => None,
             };
             let Some(leased) = prepared else {
@@ -201,6 +215,10 @@ impl Files {
         file.with(|state| {
             state.begin_mapping(0, &self.page_copies);
             state.change_page_base(range, PageBase::Copied(copy.clone()));
+            // The kernel may write the pages again before it drops them.
+            if is_bypassed {
+                state.mark_bypassed(range);
+            }
         });
         Ok(Some(UnwantedPages { file: file.clone(), pages: Unwanted::Merged(copy) }))
     }
@@ -233,11 +251,13 @@ impl Files {
     }
 
     /// The kernel drops a page whose write fails, so this waits through an outage of the shard.
+    /// Sets `is_bypassed` if a direct write has changed bytes of the pages.
     async fn prepare_pages<'a>(
         self: &Arc<Self>,
         file: &'a Arc<OpenFile>,
         range: FileRange,
         pages: &[u8],
+        is_bypassed: &mut bool,
     ) -> Result<LeasedPages<'a>, FsError> {
         let was_cut_off = |since| self.waits_for_shard(file) && self.metadata.was_cut_off(file.inode, since);
         let is_unconfirmed = || self.waits_for_shard(file) && !self.metadata.is_confirmed(file.inode);
@@ -259,7 +279,8 @@ impl Files {
                 continue;
             }
             let version = file.query(FileState::version);
-            if !file.query(FileState::may_have_stale_pages) {
+            *is_bypassed |= file.with(|state| state.take_bypassed(range));
+            if !*is_bypassed && !file.query(FileState::may_have_stale_pages) {
                 return Ok(LeasedPages { _merging: merging, version, merge: None });
             }
             let merge = Box::pin(self.merge(file, range, pages)).await;
@@ -370,6 +391,13 @@ impl Files {
             }
         }
         Ok(true)
+    }
+
+    /// See [`crate::Client::note_direct_writer`].
+    pub(crate) fn note_direct_writer(&self, id: HandleId) {
+        if let Ok(handle) = self.handle(id) {
+            handle.is_direct_writer.store(true, Ordering::Relaxed);
+        }
     }
 
     /// See [`crate::Client::has_mapped_pages`].

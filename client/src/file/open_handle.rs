@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
-use pando_types::FsError;
+use pando_types::{FileRange, FsError};
 
 use crate::file::handle::{HandleId, OpenMode, ReadCaches};
 use crate::file::open_file::OpenFile;
@@ -18,6 +18,8 @@ pub(crate) struct FileHandle {
     opened: Instant,
     /// See [`crate::Client::allow_cached_reads`].
     allows_cached_reads: AtomicBool,
+    /// See [`crate::Client::note_direct_writer`].
+    pub(crate) is_direct_writer: AtomicBool,
     /// The number of the last failure that was reported through this handle.
     reported: AtomicU64,
     /// Where its reads and writes are counted for Data Insight.
@@ -37,6 +39,7 @@ impl FileHandle {
             mode,
             opened: Instant::now(),
             allows_cached_reads: AtomicBool::new(false),
+            is_direct_writer: AtomicBool::new(false),
             reported,
             uses: OnceLock::new(),
             has_written: AtomicBool::new(false),
@@ -69,6 +72,15 @@ impl FileHandle {
         if let Some(counter) = self.uses.get() {
             self.has_written.store(true, Ordering::Relaxed);
             counter.add_write();
+        }
+    }
+
+    /// Records what a write through this handle does to mapped pages, before it is buffered.
+    pub(crate) fn note_write(&self, state: &mut FileState, range: FileRange) {
+        if self.is_direct_writer.load(Ordering::Relaxed) {
+            state.note_direct_write(range);
+        } else {
+            state.note_cached_write(range);
         }
     }
 

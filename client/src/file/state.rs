@@ -15,6 +15,7 @@
 pub(super) mod appended;
 pub(super) mod base_map;
 pub(super) mod buffered;
+mod bypassed;
 pub(super) mod commit;
 mod content;
 pub(super) mod dirty;
@@ -48,7 +49,7 @@ use crate::file::losses::LossEvent;
 use crate::file::state::base_map::PageBase;
 use crate::file::state::content::{CommittedRange, ContentMap};
 use crate::file::state::dirty::{DirtyMap, PAGE_BYTES, block_of};
-use crate::file::state::page_bases::MappedPages;
+use crate::file::state::page_bases::{BypassedPages, MappedPages};
 use crate::file::state::pending::PendingChange;
 use crate::file::state::phase::{
     AcceptedAppend, ActiveCommit, Failures, Fencing, Setback, UnfinishedAppend, WriteLease,
@@ -104,6 +105,7 @@ pub(crate) struct FileState {
     last_append: Option<AcceptedAppend>,
     /// `None` until the kernel has got a page that a program can change.
     mapped: Option<Box<MappedPages>>,
+    bypassed: BypassedPages,
     /// A handle could be mapped for writing.
     pub(crate) is_mappable: bool,
     /// The open handles that can write.
@@ -147,6 +149,7 @@ impl FileState {
             lease: WriteLease::default(),
             last_append: None,
             mapped: None,
+            bypassed: BypassedPages::default(),
             is_mappable: false,
             writers: 0,
             failures: Failures::default(),
@@ -292,7 +295,7 @@ impl FileState {
         self.dirty.need(offset, length)
     }
 
-    /// Records a write at an offset.
+    /// Records a write at an offset, without its effect on mapped pages.
     pub(crate) fn write(
         &mut self,
         offset: u64,
@@ -301,12 +304,6 @@ impl FileState {
         now: Timestamp,
         kill_privileges: bool,
     ) {
-        self.buffer(offset, data, grant, now, kill_privileges);
-        self.note_own_change(FileRange { offset, length: data.len() as u64 }, PageBase::Current);
-    }
-
-    /// The same, without the effect on mapped pages.
-    fn buffer(&mut self, offset: u64, data: &[u8], grant: MemoryGrant, now: Timestamp, kill_privileges: bool) {
         let end = offset + data.len() as u64;
         self.note_written(offset, data);
         self.dirty.write(offset, data, grant);

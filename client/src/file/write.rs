@@ -97,6 +97,13 @@ impl Drop for AppendGuard<'_> {
     }
 }
 
+/// Lets a successor recognize the kernel's request when it is sent again.
+fn note_accepted_append(state: &mut FileState, handle: &FileHandle, length: u64) {
+    if let request @ 1.. = handle.append_request.load(Ordering::Relaxed) {
+        state.set_last_append(AcceptedAppend { handle: handle.id.0, request, written: Some(length as u32) });
+    }
+}
+
 impl Files {
     /// See [`crate::Client::try_write`].
     pub(crate) fn try_write(
@@ -266,7 +273,9 @@ impl Files {
                 return Ok(StepResult::Done(Vec::new()));
             }
             let missing_lease = self.missing_lease(state, handle, part);
-            if part.pages.is_some_and(|pages| pages.version != state.version() || missing_lease.is_some()) {
+            let range = FileRange { offset, length };
+            let is_outdated = |pages: &PageWrite| pages.version != state.version() || state.is_bypassed(range);
+            if part.pages.is_some_and(|pages| is_outdated(pages) || missing_lease.is_some()) {
                 return Ok(StepResult::NeedsMerge);
             }
             if let Some(intent) = missing_lease {
@@ -282,14 +291,11 @@ impl Files {
                     None => return Ok(StepResult::NeedsMemory(need)),
                 }
             }
+            if part.pages.is_none() {
+                handle.note_write(state, range);
+            }
             if append {
-                if let request @ 1.. = handle.append_request.load(Ordering::Relaxed) {
-                    state.set_last_append(AcceptedAppend {
-                        handle: handle.id.0,
-                        request,
-                        written: Some(length as u32),
-                    });
-                }
+                note_accepted_append(state, handle, length);
                 state.append(data, grant.split(need), now(), kill_privileges);
                 state.appended(handle.id, data.len(), !part.is_last, Instant::now());
             } else if let Some(pages) = part.pages {

@@ -4,6 +4,7 @@ import errno
 import mmap
 import os
 import subprocess
+import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -104,6 +105,30 @@ def test_reader_sees_each_overwrite_while_another_thread_uses_the_file(nodes, ca
             os.pwrite(writer, number.to_bytes(8, "big") * 8192, 0)
             assert int.from_bytes(os.pread(reader, 8, 0), "big") == number
     repeating.result()
+
+
+STORE_UNTIL_INPUT_ENDS = """
+import mmap, select, sys
+with open(sys.argv[1], "r+b") as file, mmap.mmap(file.fileno(), 0) as mapping:
+    print(flush=True)
+    while not select.select([sys.stdin], [], [], 0.0001)[0]:
+        mapping[0] = (mapping[0] + 1) % 256
+"""
+
+
+def test_mapped_page_undoes_no_write_that_waits_for_its_lease(nodes):
+    path = nodes[0] / "table"
+    path.write_bytes(bytes(65_536))
+    command = [sys.executable, "-c", STORE_UNTIL_INPUT_ENDS, path]
+    with ExitStack() as stack:
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+        stack.enter_context(subprocess.Popen(command, **pipes)).stdout.readline()
+        writer = stack.enter_context(path.open("r+b", buffering=0)).fileno()
+        reader = stack.enter_context((nodes[1] / "table").open("rb", buffering=0)).fileno()
+        for offset in range(1, 301):
+            os.pwrite(writer, b"w", offset)
+            os.pread(reader, 1, offset)
+    assert (nodes[2] / "table").read_bytes()[1:301] == b"w" * 300
 
 
 def test_new_mode_on_another_mount_does_not_break_a_replacement(nodes):

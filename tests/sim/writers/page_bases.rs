@@ -96,6 +96,36 @@ pub async fn after_own_commits(job: &Job) {
     }
 }
 
+/// The kernel writes a page back that it has read before a direct write was accepted.
+pub async fn beside_direct_writes(job: &Job) {
+    for size in [100, 40 << 10, 5 << 20] {
+        for commits in [false, true] {
+            let MappedFile { inode, mapper, .. } = MappedFile::create(job, size).await;
+            job.machines[0].client().note_direct_writer(mapper.handle());
+            let mut page = vec![1; size.min(4096)];
+            let mut expected = vec![1; size];
+            for round in 0..3 {
+                page[50 + round] = 9;
+                expected[50 + round] = 9;
+                mapper.write_pages(0, &page).await.unwrap();
+                mapper.write(round as u64, &[2]).await.unwrap();
+                expected[round] = 2;
+                if commits {
+                    mapper.sync().await.unwrap();
+                }
+            }
+            // The second write of the page follows no direct write.
+            for _ in 0..2 {
+                mapper.write_pages(0, &page).await.unwrap();
+            }
+            mapper.sync().await.unwrap();
+            mapper.close().await.unwrap();
+            let content = read_file(&job.observer, inode).await.unwrap();
+            assert!(content == expected, "a stale page has undone a write in a file of {size}");
+        }
+    }
+}
+
 /// Nothing recalls the mapper's lease before its segments die, as in a repack.
 async fn just_after_a_commit(job: &Job) {
     let file = MappedFile::create(job, LARGE_BYTES).await;

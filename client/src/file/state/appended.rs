@@ -12,11 +12,10 @@
 use std::time::{Duration, Instant};
 
 use pando_types::command::CommitContent;
-use pando_types::{Attr, FileRange, Timestamp};
+use pando_types::{Attr, Timestamp};
 
 use crate::file::handle::HandleId;
 use crate::file::state::FileState;
-use crate::file::state::base_map::PageBase;
 use crate::file::state::pending::PendingChange;
 use crate::file::state::phase::UnfinishedAppend;
 use crate::memory::budget::MemoryGrant;
@@ -34,7 +33,6 @@ impl FileState {
         self.note_written(self.size(), data);
         self.dirty.write(self.size(), data, grant);
         self.pending.append(data.len() as u64, now, kill_privileges);
-        self.note_own_change(FileRange::between(self.size() - data.len() as u64, self.size()), PageBase::Current);
         self.failures.is_current = false;
     }
 

@@ -60,6 +60,11 @@ impl FileState {
         }
     }
 
+    /// Records a write that the kernel has made through its pages.
+    pub(crate) fn note_cached_write(&mut self, range: FileRange) {
+        self.note_own_change(range, PageBase::Current);
+    }
+
     /// Takes a base that a predecessor has saved.
     pub(crate) fn inherit_base(&mut self, role: BaseRole, range: FileRange, base: PageBase) {
         // The other bytes were committed just before a crash, or were never accepted.

@@ -37,6 +37,14 @@ pub(super) struct MappedPages {
     pub(super) witnessed_version: u64,
 }
 
+/// The ranges whose pages may lack a direct write (`bypassed.rs`).
+#[derive(Default)]
+pub(super) struct BypassedPages {
+    pub(super) ranges: RangeSet,
+    /// The reads of pages in progress. Their pages have no bases yet.
+    pub(super) reads: u32,
+}
+
 impl MappedPages {
     pub(super) fn new(version: u64, copies: Arc<PageCopies>) -> MappedPages {
         MappedPages {

@@ -47,7 +47,7 @@ impl FileState {
     ) {
         let range = FileRange { offset, length: data.len() as u64 };
         let buffered = self.buffered_in(range);
-        self.buffer(offset, data, grant, now, false);
+        self.write(offset, data, grant, now, false);
         let Some(mapped) = &mut self.mapped else { return };
         mapped.own_changes += 1;
         // Otherwise the old bases stay until the caller has a copy, and a repeat merges again.
@@ -211,7 +211,7 @@ impl FileState {
     ) -> bool {
         let is_current = self.pages_of(plan).is_some();
         if is_current {
-            self.buffer(offset, merged, grant, now, false);
+            self.write(offset, merged, grant, now, false);
         }
         is_current
     }

@@ -167,6 +167,9 @@ impl KernelRequest {
             _ if opened.keep_cache => Caching::Keep,
             _ => Caching::Fresh,
         };
+        if caching == Caching::DirectWriter {
+            self.client.note_direct_writer(handle);
+        }
         let mut reply = OpenReply { handle: handle.0, caching };
         if let Some(local_copies) = &self.fs.local_copies {
             reply = local_copies.open(inode, reply, || self.client.local_copy(handle));

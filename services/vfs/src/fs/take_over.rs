@@ -141,6 +141,9 @@ impl Vfs {
             }
             Err(_) => self.mark_broken(&mut saved, &mut record),
         }
+        if saved.caching == Caching::DirectWriter {
+            self.client.note_direct_writer(id);
+        }
         if mode.append {
             self.appending.insert(id);
         }
