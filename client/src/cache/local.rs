@@ -755,7 +755,8 @@ mod tests {
         for inode in 1..=2 {
             fill(&cache, content(inode, 1)).await;
         }
-        let (path, copy) = (cache.path(content(1, 1)), cache.find(content(1, 1), View::Live).unwrap());
+        let path = cache.path(content(1, 1));
+        let copy = cache.find(content(1, 1), View::Live).unwrap();
         File::options().write(true).open(&path).unwrap().write_all_at(b"x", 70_000).unwrap();
         assert_eq!(copy.clone().read(0, 69_632).await.unwrap(), vec![1; 69_632]);
         assert_eq!(copy.read(69_632, 73_728).await.unwrap_err().kind(), io::ErrorKind::InvalidData);
