@@ -94,10 +94,10 @@ impl Files {
         self.table.find(inode).is_some_and(|file| file.query(|state| state.writers > 0))
     }
 
-    /// Returns false if the lease has been recalled or lost since `mark`.
+    /// Returns false if the lease may have been recalled or lost since `mark`.
     fn add_lease(&self, file: &OpenFile, grant: WriteGrant, origin: LeaseOrigin, mark: GrantMark) -> bool {
         file.with(|state| {
-            let is_valid = self.grants.is_valid(file.inode, mark);
+            let is_valid = self.grants.is_valid(file.inode, mark) && !state.is_grant_overtaken(grant.number);
             if is_valid {
                 state.add_lease(grant, origin);
             } else {

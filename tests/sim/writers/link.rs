@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use pando_metaserver::Transport;
 use pando_rpc::RpcError;
-use pando_types::request::{FileRequest, Request, RequestMessage, ResponseMessage};
+use pando_types::request::{FileIntent, FileRequest, Request, RequestMessage, ResponseMessage};
 use pando_types::{Command, FeatureLevel, InodeId, ShardId};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -28,6 +28,8 @@ pub enum LinkState {
     LosesPollsOf(ShardId),
     /// Changes arrive only after the link is up again, in any order.
     DelaysChanges,
+    /// The answer to an open for writing arrives only after the link is up again.
+    DelaysOpens,
 }
 
 impl LinkState {
@@ -83,6 +85,10 @@ impl Link {
     }
 }
 
+fn is_open(request: &Request) -> bool {
+    matches!(request, Request::File(FileRequest::ShareFile(share)) if matches!(share.intent, FileIntent::Open { .. }))
+}
+
 fn has_commit(command: &Command) -> bool {
     match command {
         Command::Commit(_) | Command::CommitLogged(..) | Command::CommitGuarded(..) => true,
@@ -114,8 +120,12 @@ impl Transport for Link {
                 self.deliver_late(address.to_owned(), request.clone(), timeout);
             } else if self.state().delivers(&request.request) {
                 let answer = self.transport.call(address, request, timeout).await;
+                if is_open(&request.request) {
+                    self.state.subscribe().wait_for(|state| *state != LinkState::DelaysOpens).await.map(drop).ok();
+                }
                 let arrives = match self.state() {
-                    LinkState::Up | LinkState::DelaysChanges | LinkState::LosesPollsOf(_) => true,
+                    LinkState::Up | LinkState::DelaysChanges | LinkState::DelaysOpens => true,
+                    LinkState::LosesPollsOf(_) => true,
                     LinkState::Down | LinkState::LosesAnswers => false,
                     LinkState::LosesRepliesFor(file) => {
                         change.is_none_or(|envelope| envelope.command.facts().home.first() != Some(file))

@@ -38,6 +38,31 @@ pub async fn run_all(job: &Job) {
     lock_outlasts_a_late_successor(job).await;
     close_without_the_store(job).await;
     window_passes_an_unanswered_commit(job).await;
+    late_open_brings_a_recalled_lease(job).await;
+}
+
+/// Another handle's lease is granted and recalled while the answer to an open is on its way.
+async fn late_open_brings_a_recalled_lease(job: &Job) {
+    let inode = job.shared_file().await;
+    let machine = &job.machines[0];
+    let first = SimFile::open(machine, inode, WRITE).await.unwrap();
+    // After this, the first machine has neither a lease nor the content.
+    let other = SimFile::open(&job.machines[1], inode, WRITE).await.unwrap();
+    other.write(0, b"0").await.unwrap();
+    other.sync().await.unwrap();
+    machine.link.set(LinkState::DelaysOpens);
+    let overtake = async {
+        sleep(Duration::from_millis(300)).await;
+        first.write(0, b"1").await.unwrap();
+        assert_eq!(read_file(&job.observer, inode).await.unwrap(), b"1");
+        machine.link.set(LinkState::Up);
+    };
+    let (second, ()) = futures::join!(SimFile::open(machine, inode, OpenMode { read: false, ..WRITE }), overtake);
+    first.write(0, b"2").await.unwrap();
+    assert_eq!(read_file(&job.observer, inode).await.unwrap(), b"2", "a write has used a recalled lease");
+    for file in [first, second.unwrap(), other] {
+        file.close().await.unwrap();
+    }
 }
 
 /// The successor has the writes, and saves each of them once.

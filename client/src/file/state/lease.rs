@@ -54,6 +54,11 @@ impl FileState {
         WriteGrant::has_reached(self.lease.grant, number)
     }
 
+    /// Whether a later grant has arrived first. A recall of that one also ends this one.
+    pub(crate) fn is_grant_overtaken(&self, number: u64) -> bool {
+        number != self.lease.grant && self.has_received_grant(number)
+    }
+
     /// The file, if it has had other writers.
     pub(crate) fn shared_inode(&self) -> Option<InodeId> {
         self.lease.is_shared.then_some(self.attr.inode)
