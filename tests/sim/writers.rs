@@ -155,6 +155,7 @@ pub async fn run_scenario(name: &str, world: Arc<World>) {
         "own_bases" => {
             page_bases::after_own_commits(&job).await;
             page_bases::beside_direct_writes(&job).await;
+            page_bases::beside_direct_writes_of_a_predecessor(&job).await;
             return page_bases::after_a_failure(&job).await;
         }
         "pinned_bases" => return page_bases::beyond_the_copies(&job).await,

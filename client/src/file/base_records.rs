@@ -60,18 +60,17 @@ impl BaseRecords {
         BaseRecords { role, records: BTreeMap::new(), next_number: mount_state.first_number() }
     }
 
-    /// Follows the bases that a step has changed.
+    /// Follows the bases that a step has changed. A crash in between leaves no range without one.
     pub(super) fn update(&mut self, mount_state: &MountState, inode: InodeId, state: &mut FileState) {
-        for (start, present) in state.take_changed_bases(self.role) {
-            let mut record = self.records.remove(&start).map(|(record, _)| record).unwrap_or_default();
+        let changes = state.take_changed_bases(self.role);
+        let outdated = changes.iter().filter_map(|(start, _)| self.records.remove(start));
+        let outdated = Vec::from_iter(outdated.map(|(record, _)| record));
+        for (start, present) in changes {
             let with_room = |(end, base)| {
                 let copied_bytes = if matches!(base, PageBase::Copied(_)) { end - start } else { 0 };
                 Some((FileRange::between(start, end), base, state.take_room_to_save(copied_bytes)?))
             };
-            let Some((range, base, room)) = present.and_then(with_room) else {
-                record.remove_at_once();
-                continue;
-            };
+            let Some((range, base, room)) = present.and_then(with_room) else { continue };
             let source = match base {
                 PageBase::Zeros => SavedSource::Zeros,
                 PageBase::Copied(copy) => SavedSource::Bytes(copy.bytes_of(range).to_vec()),
@@ -79,9 +78,9 @@ impl BaseRecords {
                 PageBase::Current => SavedSource::Current,
             };
             let saved = SavedBase { inode, number: self.next_number, role: self.role, range, source };
-            mount_state.save(&mut record, || saved);
             self.next_number += 1;
-            self.records.insert(start, (record, room));
+            self.records.insert(start, (mount_state.add(|| saved), room));
         }
+        outdated.into_iter().for_each(StateRecord::remove_at_once);
     }
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use pando_metaclient::mount_state::{MountState, Saved, StateKind, StateRecord};
 use pando_metaclient::sent_commit::SentCommit;
-use pando_types::InodeId;
+use pando_types::{FileRange, InodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::file::base_records::BaseRecords;
@@ -54,6 +54,8 @@ pub(crate) struct SavedPages {
     pub(crate) version: u64,
     /// See [`FileState::witnessed_version`].
     pub(crate) witnessed_version: u64,
+    /// See [`FileState::bypassed_span`].
+    pub(crate) bypassed: Option<FileRange>,
 }
 
 impl Saved for SavedPages {
@@ -135,6 +137,10 @@ impl FileRecord {
             self.save_fencing(fencing);
         }
         self.save_pages(state);
+        // The saved bases may refer to changes that this step commits or overwrites.
+        if state.take_settled_bases() {
+            self.bases.update(&self.mount_state, self.inode, state);
+        }
         let summary = state.uncommitted();
         if self.mode == RecordMode::Inherited && summary != self.summary {
             self.mode = RecordMode::Current;
@@ -189,7 +195,7 @@ impl FileRecord {
         let Some((version, witnessed_version)) = state.version_of_pages().zip(state.witnessed_version()) else {
             return;
         };
-        let pages = SavedPages { inode: self.inode, version, witnessed_version };
+        let pages = SavedPages { inode: self.inode, version, witnessed_version, bypassed: state.bypassed_span() };
         if self.pages.replace(pages) != Some(pages) {
             self.mount_state.save(&mut self.pages_record, || pages);
         }

@@ -34,7 +34,7 @@ use crate::file::state::rebase::PageWrite;
 /// How long a closing client waits for the pages that are being written.
 const STOP_TIME_MAX: Duration = Duration::from_secs(1);
 
-const UNKNOWN_BASE: &str = "another client has changed a mapped file, and the earlier content of a page is gone";
+const UNKNOWN_BASE: &str = "a mapped file has changed behind its pages, and the earlier content of a page is gone";
 const LATE_STORE: &str = "another client has changed the same bytes while this one was cut off; that change stays";
 
 /// A range that no other client has changed since its read.
@@ -283,7 +283,7 @@ impl Files {
             if !*is_bypassed && !file.query(FileState::may_have_stale_pages) {
                 return Ok(LeasedPages { _merging: merging, version, merge: None });
             }
-            let merge = Box::pin(self.merge(file, range, pages)).await;
+            let merge = Box::pin(self.merge(file, range, pages, *is_bypassed)).await;
             let version = file.query(FileState::version);
             match merge {
                 Err(error) if is_outage(&error) && is_unconfirmed() => self.pause_for_shard().await?,
@@ -314,6 +314,7 @@ impl Files {
         file: &Arc<OpenFile>,
         range: FileRange,
         pages: &[u8],
+        is_bypassed: bool,
     ) -> Result<PageMerge, FsError> {
         let current = self.read_padded(file, range).await?;
         let mut merged = current.clone();
@@ -337,7 +338,7 @@ impl Files {
             }
             at = part.end();
         }
-        if !unexplained.is_empty() && !self.are_own_stores(file, range, unexplained).await? {
+        if !unexplained.is_empty() && (is_bypassed || !self.are_own_stores(file, range, unexplained).await?) {
             return Err(self.refuse_pages(file, UNKNOWN_BASE));
         }
         if self.may_have_late_stores_in(file, range) {

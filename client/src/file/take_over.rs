@@ -356,6 +356,9 @@ impl Files {
         file.with(|state| {
             state.begin_mapping(pages.version, &self.page_copies);
             state.witness(pages.witnessed_version);
+            if let Some(span) = pages.bypassed {
+                state.mark_bypassed(span);
+            }
             for base in bases {
                 state.inherit_base(base.role, base.range, base.restore(&self.page_copies));
             }

@@ -181,6 +181,32 @@ def test_crashes_between_any_two_records_fail_no_call(start, other, flags, env, 
         harness.wait_until("the last crash", lambda: mount.output().count("crashed") > CRASH_POINTS)
 
 
+def stores(folder, step):
+    """Sets the even bytes of a file through a mapping."""
+    with open(folder.parent / "table", "r+b") as file, mmap.mmap(file.fileno(), 0) as mapping:
+        assert mapping[::2] == bytes([step % 256]) * 10
+        for offset in range(0, 20, 2):
+            mapping[offset] = (step + 1) % 256
+            mapping.flush()
+
+
+def direct_writes(folder, step):
+    """Sets its odd bytes."""
+    for offset in range(1, 20, 2):
+        with open(folder.parent / "table", "r+b", buffering=0) as file:
+            assert os.pread(file.fileno(), 1, offset) == bytes([step % 256])
+            os.pwrite(file.fileno(), bytes([(step + 1) % 256]), offset)
+
+
+def test_crashes_between_any_two_records_lose_no_byte_of_a_mapped_page(start, other):
+    (other / "table").write_bytes(bytes(20))
+    points = random.Random(1).choices(range(50, 500), k=4 * CRASH_POINTS)
+    mount = start(env={"PANDO_CRASH_POINTS": ",".join(map(str, points))})
+    mount.crash()
+    with running([(stores, mount.point), (direct_writes, mount.point)]):
+        harness.wait_until("the last crash", lambda: mount.output().count("crashed") > len(points))
+
+
 def test_kernel_without_resend_loses_nothing_in_a_replacement(start, other):
     (other / "bytes").write_bytes(BYTES)
     mount = start(env=OLD_KERNEL)

@@ -126,6 +126,37 @@ pub async fn beside_direct_writes(job: &Job) {
     }
 }
 
+/// The same, with a crash between the direct write and the write of the page.
+pub async fn beside_direct_writes_of_a_predecessor(job: &Job) {
+    let machine = &job.machines[0];
+    for size in [100, 40 << 10, 5 << 20] {
+        for commits in [false, true] {
+            let MappedFile { inode, mapper, .. } = MappedFile::create(job, size).await;
+            let mut page = vec![1; size.min(4096)];
+            let mut expected = vec![1; size];
+            for round in 0..2 {
+                machine.client().note_direct_writer(mapper.handle());
+                mapper.write(round as u64, &[2]).await.unwrap();
+                expected[round] = 2;
+                if commits {
+                    mapper.sync().await.unwrap();
+                }
+                // The second successor must inherit what the first one has.
+                for _ in 0..=round {
+                    machine.crash(Duration::ZERO).await;
+                }
+                page[50 + round] = 9;
+                expected[50 + round] = 9;
+                mapper.write_pages(0, &page).await.unwrap();
+            }
+            mapper.sync().await.unwrap();
+            mapper.close().await.unwrap();
+            let content = read_file(&job.observer, inode).await.unwrap();
+            assert!(content == expected, "a stale page has undone a predecessor's write in a file of {size}");
+        }
+    }
+}
+
 /// Nothing recalls the mapper's lease before its segments die, as in a repack.
 async fn just_after_a_commit(job: &Job) {
     let file = MappedFile::create(job, LARGE_BYTES).await;

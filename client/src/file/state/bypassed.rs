@@ -59,6 +59,13 @@ impl FileState {
     pub(crate) fn mark_bypassed(&mut self, range: FileRange) {
         self.bypassed.ranges.insert(range.offset, range.end());
         self.bypassed.ranges.coarsen(RANGES_MAX);
+        let span = self.bypassed.span.unwrap_or(range);
+        self.bypassed.span = Some(FileRange::between(span.offset.min(range.offset), span.end().max(range.end())));
+    }
+
+    /// What a successor must mark. It never shrinks: the kernel repeats an unanswered page write.
+    pub(crate) fn bypassed_span(&self) -> Option<FileRange> {
+        self.bypassed.span
     }
 
     pub(crate) fn is_bypassed(&self, range: FileRange) -> bool {

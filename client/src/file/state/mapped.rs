@@ -92,6 +92,11 @@ impl FileState {
         }
     }
 
+    /// Whether the bases have stopped referring to uncommitted bytes since the last call.
+    pub(crate) fn take_settled_bases(&mut self) -> bool {
+        self.mapped.as_mut().is_some_and(|mapped| std::mem::take(&mut mapped.has_settled_bases))
+    }
+
     /// The bases in a range without the copies that only save a read, ascending.
     pub(crate) fn saved_bases(&self, range: FileRange) -> Vec<(FileRange, PageBase)> {
         self.mapped.as_ref().map(|mapped| mapped.saved.within(range)).unwrap_or_default()

@@ -26,6 +26,8 @@ pub(super) struct MappedPages {
     pub(super) own_changes: u64,
     /// The shard has refused the uncommitted bytes, because another client has written among them.
     pub(super) needs_rebase: bool,
+    /// The present step has given pages a base that outlasts the uncommitted bytes.
+    pub(super) has_settled_bases: bool,
     /// While the kernel drops all pages: the ranges that have got a base since it began.
     renewed: Option<RangeSet>,
     pub(super) copies: Arc<PageCopies>,
@@ -43,6 +45,8 @@ pub(super) struct BypassedPages {
     pub(super) ranges: RangeSet,
     /// The reads of pages in progress. Their pages have no bases yet.
     pub(super) reads: u32,
+    /// For a successor: it includes all ranges that have ever been marked.
+    pub(super) span: Option<FileRange>,
 }
 
 impl MappedPages {
@@ -53,6 +57,7 @@ impl MappedPages {
             replaced: BaseMap::with_change_list(),
             own_changes: 0,
             needs_rebase: false,
+            has_settled_bases: false,
             renewed: None,
             copies,
             own_version: version,
@@ -116,6 +121,7 @@ impl MappedPages {
     pub(super) fn replace_current(&mut self, range: FileRange, base: &PageBase) {
         for range in self.saved.ranges_where(range, is_current) {
             self.save(range, base);
+            self.has_settled_bases = true;
         }
         for range in self.bases.ranges_where(range, is_current) {
             self.note_renewed(range);
