@@ -68,6 +68,11 @@ impl Client {
         self.shared.files.refresh_range(handle, range).await
     }
 
+    /// Like [`Client::handle_attr`], but waits for an own commit that hides a newer version.
+    pub async fn newest_attr(&self, handle: HandleId) -> Result<Attr, FsError> {
+        self.shared.files.newest_attr(handle).await
+    }
+
     /// Like [`Client::read`], with all writes that other clients have made since the open.
     pub async fn read_fresh(&self, handle: HandleId, offset: u64, length: usize) -> Result<Bytes, FsError> {
         let range = FileRange::between(offset, offset.saturating_add(length as u64));

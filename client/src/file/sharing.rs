@@ -405,6 +405,15 @@ impl Files {
         Ok(())
     }
 
+    /// See [`crate::Client::newest_attr`].
+    pub(crate) async fn newest_attr(&self, id: HandleId) -> Result<Attr, FsError> {
+        let file = self.handle(id)?.file.clone();
+        if file.query(FileState::is_behind) {
+            Box::pin(self.with_map(&file, |_| Ok(()))).await?;
+        }
+        self.attr(id)
+    }
+
     /// Commits the appended bytes below `end` whose position other clients can still change.
     pub(super) async fn place_appends(self: &Arc<Self>, file: &Arc<OpenFile>, end: u64) -> Result<(), FsError> {
         if file.is_clean() || !file.query(|state| state.has_unplaced_appends(end)) || !self.metadata.has_write_leases()

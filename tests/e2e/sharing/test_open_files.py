@@ -107,6 +107,31 @@ def test_reader_sees_each_overwrite_while_another_thread_uses_the_file(nodes, ca
     repeating.result()
 
 
+def test_reader_sees_each_overwrite_while_its_own_mount_commits(nodes):
+    (nodes[0] / "counters").write_bytes(bytes(512))
+    is_over = threading.Event()
+
+    def poll(file):
+        while not is_over.wait(0.001):
+            os.pread(file, 8, 0)
+
+    def count(writer, reader, offset):
+        for number in range(500):
+            os.pwrite(writer, number.to_bytes(8, "big"), offset)
+            assert int.from_bytes(os.pread(reader, 8, offset), "big") == number
+            time.sleep(number % 5 / 1000)
+
+    with ExitStack() as stack:
+        paths = [node / "counters" for node in nodes[:2]]
+        writers = [stack.enter_context(path.open("r+b", buffering=0)).fileno() for path in paths]
+        readers = [stack.enter_context(path.open("rb", buffering=0)).fileno() for path in paths]
+        threads = stack.enter_context(ThreadPoolExecutor(4))
+        stack.callback(is_over.set)
+        polls = threads.map(poll, readers)
+        list(threads.map(count, writers, reversed(readers), [0, 256]))
+    list(polls)
+
+
 STORE_UNTIL_INPUT_ENDS = """
 import mmap, select, sys
 with open(sys.argv[1], "r+b") as file, mmap.mmap(file.fileno(), 0) as mapping:

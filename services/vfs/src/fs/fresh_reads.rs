@@ -45,7 +45,7 @@ impl KernelRequest {
         }
         let ttl = self.fs.fixed_ttl.get().map_or(Duration::ZERO, |_| self.attr_ttl(inode, since));
         self.refresh(inode, handle, FileRange::ALL).await?;
-        let attr = self.client.handle_attr(HandleId(handle))?;
+        let attr = self.client.newest_attr(HandleId(handle)).await?;
         self.prepare_size(&attr, since).await;
         self.fs.inodes.note_attr(&attr);
         Ok((attr, ttl))
@@ -58,6 +58,7 @@ impl KernelRequest {
             if self.client.has_write_leases() && !self.is_fresh(inode, handle, FileRange::ALL)? {
                 self.client.refresh_range(HandleId(handle), FileRange::EMPTY).await?;
             }
+            self.client.newest_attr(HandleId(handle)).await?;
             if self.client.take_unshown_change(HandleId(handle)) {
                 self.fs.kernel_cache.drop_pages(inode, 0).await;
             }
