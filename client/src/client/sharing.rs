@@ -87,6 +87,11 @@ impl Client {
         self.shared.files.mapped_pages()
     }
 
+    /// Whether this client has the file open for writing, and has met other writers.
+    pub fn writes_beside_others(&self, inode: InodeId) -> bool {
+        self.shared.files.writes_beside_others(inode)
+    }
+
     pub fn can_write(&self, handle: HandleId) -> bool {
         self.shared.files.handle(handle).is_ok_and(|handle| handle.mode.write)
     }

@@ -94,6 +94,11 @@ impl Files {
         self.table.find(inode).is_some_and(|file| file.query(|state| state.writers > 0))
     }
 
+    /// See [`crate::Client::writes_beside_others`].
+    pub(crate) fn writes_beside_others(&self, inode: InodeId) -> bool {
+        self.table.find(inode).is_some_and(|file| file.query(|state| state.writers > 0 && state.is_shared()))
+    }
+
     /// Returns false if the lease may have been recalled or lost since `mark`.
     fn add_lease(&self, file: &OpenFile, grant: WriteGrant, origin: LeaseOrigin, mark: GrantMark) -> bool {
         file.with(|state| {

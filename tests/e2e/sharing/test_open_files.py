@@ -107,7 +107,8 @@ def test_reader_sees_each_overwrite_while_another_thread_uses_the_file(nodes, ca
     repeating.result()
 
 
-def test_reader_sees_each_overwrite_while_its_own_mount_commits(nodes):
+@pytest.mark.parametrize("stride", [0, 512], ids=["overwrite", "growth"])
+def test_reader_sees_each_write_while_its_own_mount_commits(nodes, stride):
     (nodes[0] / "counters").write_bytes(bytes(512))
     is_over = threading.Event()
 
@@ -115,8 +116,9 @@ def test_reader_sees_each_overwrite_while_its_own_mount_commits(nodes):
         while not is_over.wait(0.001):
             os.pread(file, 8, 0)
 
-    def count(writer, reader, offset):
-        for number in range(500):
+    def count(writer, reader, start):
+        for number in range(1, 500):
+            offset = start + number * stride
             os.pwrite(writer, number.to_bytes(8, "big"), offset)
             assert int.from_bytes(os.pread(reader, 8, offset), "big") == number
             time.sleep(number % 5 / 1000)

@@ -133,7 +133,9 @@ impl KernelRequest {
         }
         let is_inherited = handle < self.client.mount_state().first_number();
         let may_be_ignored = is_inherited || self.client.is_written_elsewhere(attr.inode, since);
-        if may_be_ignored && self.fs.pages.with(attr.inode, |file| file.has_pages) != Some(true) {
+        let has_pages = || self.fs.pages.with(attr.inode, |file| file.has_pages) == Some(true);
+        // `prepare_size` counts on an own write, whose reply may not have reached the kernel yet.
+        if may_be_ignored && !has_pages() || self.client.writes_beside_others(attr.inode) {
             Box::pin(self.raise_size(attr.inode, attr.size, since)).await;
         }
     }
